@@ -4,6 +4,8 @@
 //! 1. A line that the journal and a file both have comes once (`each_line_comes_once_across_journal_and_rotation`).
 //! 2. Lines are nearly in the order of their ends. The search stops after [`OLD_LINES_MAX`] lines in a row that are too
 //!    old (`a_search_stops_where_the_lines_are_too_old`).
+//! 3. A search holds one block of a file, and the caller decides which lines stay in memory
+//!    (`memory_does_not_grow_with_the_accounting` in the tests of `control`).
 
 use std::collections::{BTreeSet, HashSet};
 use std::fs::File;
@@ -13,8 +15,8 @@ use std::path::Path;
 
 use files::layout::Layout;
 use files::{At, disk};
-use plan::JobId;
 use plan::accounting::Entry;
+use plan::{JobId, Queue};
 use queue::paths::QueuePaths;
 use queue::{ledger, recover};
 
@@ -26,7 +28,7 @@ const OLD_LINES_MAX: usize = 1_000;
 const CLOCK_MARGIN_S: i64 = 600;
 const BLOCK: u64 = 256 << 10;
 /// No line is this long, so a file with one is no accounting file.
-const LINE_MAX: u64 = 16 << 20;
+pub(crate) const LINE_MAX: u64 = 16 << 20;
 const COMPRESSED: [&str; 4] = ["gz", "xz", "zst", "bz2"];
 
 /// The lines that a caller wants. An empty set selects all.
@@ -38,12 +40,26 @@ pub(crate) struct Wanted {
     pub owners: BTreeSet<String>,
 }
 
-struct Search<'a> {
-    wanted: &'a Wanted,
+/// Decides where a search ends.
+struct Horizon {
     /// No wanted line ends before this.
     bound_s: i64,
     old_lines: usize,
-    found: Vec<Entry>,
+}
+
+impl Horizon {
+    fn at(bound_s: i64) -> Horizon {
+        Horizon { bound_s, old_lines: 0 }
+    }
+
+    fn pass(&mut self, ended_s: i64) -> ControlFlow<()> {
+        self.old_lines = if ended_s < self.bound_s { self.old_lines + 1 } else { 0 };
+        if self.is_reached() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    }
+
+    fn is_reached(&self) -> bool {
+        self.old_lines >= OLD_LINES_MAX
+    }
 }
 
 /// A line's owner, job, time of submission and time of end.
@@ -53,25 +69,7 @@ fn head(line: &str) -> Option<(&str, JobId, i64, i64)> {
     Some((owner, JobId(job), fields.nth(2)?.parse().ok()?, fields.nth(1)?.parse().ok()?))
 }
 
-impl Search<'_> {
-    fn take(&mut self, line: &str) -> ControlFlow<()> {
-        let Some((owner, job, submitted_s, ended_s)) = head(line) else { return ControlFlow::Continue(()) };
-        let Wanted { since_s, jobs, owners } = self.wanted;
-        if jobs.first().is_some_and(|first| job <= *first) {
-            self.bound_s = self.bound_s.max(submitted_s.min(ended_s).saturating_sub(CLOCK_MARGIN_S));
-        }
-        if ended_s >= *since_s
-            && (jobs.is_empty() || jobs.contains(&job))
-            && (owners.is_empty() || owners.contains(owner))
-        {
-            self.found.extend(Entry::parse(line));
-        }
-        self.old_lines = if ended_s < self.bound_s { self.old_lines + 1 } else { 0 };
-        if self.old_lines < OLD_LINES_MAX { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-    }
-}
-
-/// Gives the whole lines of a file to `take`, the last one first. A missing file has none.
+/// Gives the lines of a file to `take`, the last one first. That one may lack its newline. A missing file has none.
 fn read_backwards(
     path: &Path,
     mut take: impl FnMut(&str) -> ControlFlow<()>,
@@ -92,13 +90,7 @@ fn read_backwards(
             continue;
         };
         let text = String::from_utf8_lossy(&block[first..]);
-        if text
-            .split_inclusive('\n')
-            .rev()
-            .filter(|line| line.ends_with('\n'))
-            .try_for_each(&mut take)
-            .is_break()
-        {
+        if text.split_inclusive('\n').rev().try_for_each(&mut take).is_break() {
             return Ok(ControlFlow::Break(()));
         }
         end = start + first as u64;
@@ -106,16 +98,36 @@ fn read_backwards(
     Ok(ControlFlow::Continue(()))
 }
 
-/// The wanted entries, the newest first. `recent` has the lines of the journal's tail, which a file may lack so far.
-/// Rotated files count unless they are compressed or closed to this user.
-pub(crate) fn search(layout: &Layout, recent: &[String], wanted: &Wanted) -> Result<Vec<Entry>, Failure> {
-    let mut search = Search { wanted, bound_s: wanted.since_s, old_lines: 0, found: Vec::new() };
-    if recent.iter().rev().try_for_each(|line| search.take(line)).is_break() {
-        return Ok(search.found);
+/// Gives the wanted lines to `found`, the newest first and each with its job. `recent` has the lines of the journal's
+/// tail, which a file may lack so far. Rotated files count unless they are compressed or closed to this user.
+pub(crate) fn search(
+    layout: &Layout,
+    recent: &[String],
+    wanted: &Wanted,
+    mut found: impl FnMut(JobId, &str),
+) -> Result<(), Failure> {
+    let Wanted { since_s, jobs, owners } = wanted;
+    let mut horizon = Horizon::at(*since_s);
+    let mut examine = |line: &str| {
+        let Some((owner, job, submitted_s, ended_s)) = head(line) else { return ControlFlow::Continue(()) };
+        if jobs.first().is_some_and(|first| job <= *first) {
+            horizon.bound_s = horizon.bound_s.max(submitted_s.min(ended_s).saturating_sub(CLOCK_MARGIN_S));
+        }
+        if ended_s >= *since_s
+            && (jobs.is_empty() || jobs.contains(&job))
+            && (owners.is_empty() || owners.contains(owner))
+        {
+            found(job, line);
+        }
+        horizon.pass(ended_s)
+    };
+    if recent.iter().rev().try_for_each(|line| examine(line)).is_break() {
+        return Ok(());
     }
     let recent: HashSet<&str> = recent.iter().map(String::as_str).collect();
-    let mut take =
-        |line: &str| if recent.contains(line) { ControlFlow::Continue(()) } else { search.take(line) };
+    let mut take = |line: &str| {
+        if line.ends_with('\n') && !recent.contains(line) { examine(line) } else { ControlFlow::Continue(()) }
+    };
     if read_backwards(&layout.accounting(), &mut take)?.is_continue() {
         for (path, _) in ledger::rotated(layout)? {
             if path.extension().is_some_and(|ending| COMPRESSED.iter().any(|known| ending == *known)) {
@@ -128,16 +140,61 @@ pub(crate) fn search(layout: &Layout, recent: &[String], wanted: &Wanted) -> Res
             }
         }
     }
-    Ok(search.found)
+    Ok(())
 }
 
 /// All entries of some jobs, the oldest first.
 pub(crate) fn entries_of(layout: &Layout, jobs: &BTreeSet<JobId>) -> Result<Vec<Entry>, Failure> {
     let recent: Vec<String> =
         recover::view(layout)?.ledgers.into_iter().map(|(_, ledger)| ledger.line).collect();
-    let mut entries = search(layout, &recent, &Wanted { jobs: jobs.clone(), ..Wanted::default() })?;
+    let wanted = Wanted { jobs: jobs.clone(), ..Wanted::default() };
+    let mut entries = Vec::new();
+    search(layout, &recent, &wanted, |_, line| entries.extend(Entry::parse(line)))?;
     entries.reverse();
     Ok(entries)
+}
+
+/// Finds the lines of one job in the files that the caller chooses, the newest file first.
+///
+/// It stops before the job's own submission, which the queue or the job's last line shows. So it finds a job wherever
+/// that is, even in lines from another scheduler, whose numbers are not in the order of time.
+pub(crate) struct JobSearch {
+    job: JobId,
+    /// `None` until the submission is known.
+    horizon: Option<Horizon>,
+}
+
+impl JobSearch {
+    pub fn new(queue: &Queue, job: JobId) -> JobSearch {
+        let finished = || queue.finished.iter().map(|finished| &finished.new).find(|new| new.id == job);
+        let known = queue.jobs.get(&job).map(|live| &live.new).or_else(finished);
+        JobSearch { job, horizon: known.map(|new| Horizon::at(new.submitted_ms / 1000 - CLOCK_MARGIN_S)) }
+    }
+
+    /// The job's lines in the next file that `wants` accepts, the oldest first.
+    pub fn read(&mut self, path: &Path, wants: impl Fn(&str) -> bool) -> Result<Vec<String>, Failure> {
+        let mut found = Vec::new();
+        if self.horizon.as_ref().is_some_and(Horizon::is_reached) {
+            return Ok(found);
+        }
+        let take = |line: &str| {
+            let parsed = head(line);
+            if parsed.is_none_or(|(_, job, ..)| job == self.job) && wants(line) {
+                found.push(line.to_owned());
+            }
+            let Some((_, job, submitted_s, ended_s)) = parsed else { return ControlFlow::Continue(()) };
+            if job == self.job {
+                let bound_s = submitted_s.min(ended_s).saturating_sub(CLOCK_MARGIN_S);
+                let horizon = self.horizon.get_or_insert(Horizon::at(bound_s));
+                horizon.bound_s = horizon.bound_s.min(bound_s);
+            }
+            self.horizon.as_mut().map_or(ControlFlow::Continue(()), |horizon| horizon.pass(ended_s))
+        };
+        // The horizon keeps the reason for which the reading has ended.
+        let _is_reached = read_backwards(path, take)?;
+        found.reverse();
+        Ok(found)
+    }
 }
 
 #[cfg(test)]
@@ -151,7 +208,9 @@ mod tests {
     }
 
     fn jobs(dir: &Path, recent: &[String], wanted: &Wanted) -> Vec<u64> {
-        search(&Layout::new(dir), recent, wanted).unwrap().iter().map(|entry| entry.job.0).collect()
+        let mut found = Vec::new();
+        search(&Layout::new(dir), recent, wanted, |job, _| found.push(job.0)).unwrap();
+        found
     }
 
     #[test]

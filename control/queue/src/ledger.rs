@@ -158,7 +158,10 @@ impl LedgerFile {
             return Ok(());
         }
         self.sync()?;
-        let lost = if now.is_some_and(|length| length < self.end) { self.not_copied()? } else { Vec::new() };
+        let lost = match now {
+            Some(length) if length < self.end => self.not_copied(length)?,
+            _ => Vec::new(),
+        };
         *self = LedgerFile {
             placed: self.placed,
             is_rotated: true,
@@ -167,8 +170,8 @@ impl LedgerFile {
         if lost.is_empty() { Ok(()) } else { self.append(lost) }
     }
 
-    /// After a truncation: the lines that came too late for the copy, and too early for the truncated file.
-    fn not_copied(&mut self) -> Result<Vec<String>> {
+    /// After a truncation to `length`: the lines that came too late for the copy, and too early for the truncated file.
+    fn not_copied(&mut self, length: u64) -> Result<Vec<String>> {
         let is_new =
             |meta: &Metadata| meta.modified().is_ok_and(|at| at.elapsed().unwrap_or_default() < COPY_AGE_MAX);
         let newest = rotated(&self.layout)?.into_iter().next().filter(|(_, meta)| is_new(meta));
@@ -176,7 +179,10 @@ impl LedgerFile {
         if !self.head.starts_with(&read_part(&copy, 0, HEAD_MAX)?) {
             return Ok(Vec::new());
         }
-        let (kept, mut end) = (read_part(&self.layout.accounting(), 0, self.end)?, self.end);
+        // Those of the recent lines that the file still has are at its end.
+        let recent_bytes: u64 = self.recent.iter().map(|line| line.len() as u64).sum();
+        let kept = read_part(&self.layout.accounting(), length.saturating_sub(recent_bytes), recent_bytes)?;
+        let mut end = self.end;
         let kept: BTreeSet<&[u8]> = kept.split_inclusive(|byte| *byte == b'\n').collect();
         let mut lost = Vec::new();
         while let Some(line) = self.recent.pop_back().filter(|_| end > meta.len()) {

@@ -12,6 +12,7 @@ mod commands;
 mod compatibility;
 mod crash;
 mod drmaa;
+mod growth;
 mod hostile;
 mod job_control;
 mod jobs;
@@ -53,7 +54,7 @@ fn tests() -> Vec<(&'static str, fn())> {
     ]
     .into_iter()
     .chain(features)
-    .chain([moving_in::TESTS, usage::TESTS])
+    .chain([growth::TESTS, moving_in::TESTS, usage::TESTS])
     .flatten()
     .copied()
     .collect()
@@ -69,6 +70,7 @@ fn main() -> ExitCode {
     match first.to_str().unwrap_or_default() {
         "shepherd" => shepherd::main(rest),
         ::commands::drmaa::NAME => ::commands::drmaa::main(rest),
+        growth::COUNTED => growth::counted(rest),
         "init" => daemon(brickyard_control::init(&PathBuf::from(&rest[0]))),
         "master" => logged(|| master::run(&MasterConfig::new(&PathBuf::from(&rest[0])), &Stop::new())),
         "end-jobs" => {

@@ -202,13 +202,13 @@ fn units(asked: &Arguments) -> Result<Units, Failure> {
     }
 }
 
-/// Keeps the rows that the options other than those of jobs, users and times select.
-fn filter(asked: &Arguments, rows: &mut Vec<JobRow<'_>>) -> Result<(), Failure> {
+/// Whether the options other than those of jobs, users and times select a row.
+fn filter(asked: &Arguments) -> Result<impl Fn(&JobRow<'_>) -> bool, Failure> {
     let hosts: HostNames = host_list::expand_all(asked.values(&["nodelist"]))?.into_iter().collect();
     let [names, partitions, accounts, keys, qos] =
         ["name", "partition", "accounts", "wckeys", "qos"].map(|option| asked.list(&[option]));
     let groups = asked.list(&["group", "gid"]);
-    rows.retain(|row| {
+    Ok(move |row: &JobRow<'_>| {
         passes(&names, row.name)
             && passes(&accounts, row.account.unwrap_or_default())
             && passes(&keys, &row.options.wckey)
@@ -216,8 +216,7 @@ fn filter(asked: &Arguments, rows: &mut Vec<JobRow<'_>>) -> Result<(), Failure> 
             && (passes(&groups, row.group) || row.gid().is_some_and(|gid| passes(&groups, &gid.to_string())))
             && row.is_in(&partitions)
             && row.is_on(&hosts)
-    });
-    Ok(())
+    })
 }
 
 fn sacct(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
@@ -247,10 +246,20 @@ fn sacct(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
         jobs: jobs.ids().collect(),
         owners: owners(&asked, jobs.count > 0)?,
     };
-    let listing = Listing::new(view::load(find::layout()?)?, Some(&wanted), units(&asked)?)?;
-    let mut rows = listing.rows(&jobs, asked.has("duplicates"));
-    rows.retain(|row| window.selects(row) && (wanted.owners.is_empty() || wanted.owners.contains(row.owner)));
-    filter(&asked, &mut rows)?;
+    let view = view::load(find::layout()?)?;
+    let units = units(&asked)?;
+    let passes_options = filter(&asked)?;
+    let has_earlier_runs = asked.has("duplicates");
+    let selects = |row: &JobRow<'_>| {
+        window.selects(row)
+            && jobs.touches(row)
+            && (has_earlier_runs || row.entry.is_none_or(|entry| entry.is_final))
+            && (wanted.owners.is_empty() || wanted.owners.contains(row.owner))
+            && passes_options(row)
+    };
+    let listing = Listing::selecting(view, Some(&wanted), units, selects)?;
+    let mut rows = listing.rows(&jobs, has_earlier_runs);
+    rows.retain(selects);
     if asked.has("array") {
         rows = rows.into_iter().flat_map(JobRow::each_task).collect();
     }

@@ -5,6 +5,7 @@
 //!    (`each_task_has_one_row`).
 //! 2. A reason is one word (`a_waiting_task_has_slurms_reason`).
 
+mod ends;
 mod row;
 mod selection;
 mod stage;
@@ -23,13 +24,14 @@ use plan::config::queues::QueueConfig;
 use plan::config::resources::{LIMIT_MEMORY, Resource};
 use plan::planner::{self, Groups};
 use plan::slurm::{SlurmJob, State};
-use plan::{Job, JobId, NewJob, Ranges, Request, Run, TaskId, Verdict};
+use plan::{Job, NewJob, Ranges, Request, Run, TaskId, Verdict};
 use queue::view::{Hosts, View};
 
 use super::forms::Units;
 use super::nodes::{is_down, time_limit_s};
 use crate::Failure;
-use crate::accounting::{self, Wanted};
+use crate::accounting::Wanted;
+use ends::Ends;
 
 pub(crate) use row::JobRow;
 pub(crate) use selection::Selection;
@@ -84,8 +86,7 @@ pub(crate) struct Listing {
     pub view: View,
     pub now_s: i64,
     pub units: Units,
-    /// The newest first.
-    entries: Vec<Entry>,
+    ends: Ends,
     /// The earliest end that is shown; `None` shows no task that has ended.
     since_s: Option<i64>,
     /// The numbers of users and groups, which may each cost a request to a directory service.
@@ -97,17 +98,29 @@ pub(crate) struct Listing {
 impl Listing {
     /// The tasks that have not ended, and those whose ends are `wanted`.
     pub fn new(view: View, wanted: Option<&Wanted>, units: Units) -> Result<Listing, Failure> {
-        let entries =
-            wanted.map(|wanted| accounting::search(&view.layout, &view.lines, wanted)).transpose()?;
-        Ok(Listing {
+        Listing::selecting(view, wanted, units, |_| true)
+    }
+
+    /// As [`Listing::new`], but an accounting line stays in memory only if `selects` accepts its row.
+    pub fn selecting(
+        view: View,
+        wanted: Option<&Wanted>,
+        units: Units,
+        selects: impl Fn(&JobRow<'_>) -> bool,
+    ) -> Result<Listing, Failure> {
+        let mut listing = Listing {
             view,
             now_s: now_ms() / 1000,
             units,
-            entries: entries.unwrap_or_default(),
+            ends: Ends::default(),
             since_s: wanted.map(|wanted| wanted.since_s),
             numbers: RefCell::default(),
             prospects: RefCell::default(),
-        })
+        };
+        if let Some(wanted) = wanted {
+            listing.ends = Ends::find(&listing, wanted, selects)?;
+        }
+        Ok(listing)
     }
 
     /// The rows of some jobs, by job and task. `has_earlier_runs` adds the runs after which a task has run again.
@@ -168,25 +181,14 @@ impl Listing {
     /// The oldest first.
     fn ended_rows(&self, has_earlier_runs: bool) -> Vec<JobRow<'_>> {
         let Some(since_s) = self.since_s else { return Vec::new() };
-        let (mut rows, mut shown) = (Vec::new(), BTreeMap::<JobId, Ranges>::new());
-        for entry in &self.entries {
-            let live = || self.view.queue.jobs.get(&entry.job).map(tasks_left).unwrap_or_default();
-            let mut tasks = entry.tasks.clone().unwrap_or_else(|| Ranges::from_iter([1]));
-            if entry.is_final {
-                let shown = shown.entry(entry.job).or_insert_with(live);
-                tasks.subtract(shown);
-                shown.unite(&tasks);
-            }
-            if !tasks.is_empty() && (entry.is_final || has_earlier_runs) {
-                rows.push(JobRow::of_entry(self, entry, tasks));
-            }
-        }
-        rows.reverse();
+        let shown = self.ends.selected.iter().rev().filter(|end| end.entry.is_final || has_earlier_runs);
+        let mut rows: Vec<JobRow<'_>> =
+            shown.map(|end| JobRow::of_entry(self, &end.entry, end.tasks.clone())).collect();
         // The tasks of a job of `qsub` that were deleted while they waited have no accounting line.
         for job in self.view.queue.finished.iter().filter(|job| job.new.slurm.is_none()) {
             let deleted = job.bad_ends.iter().filter(|(_, end)| end.verdict == Verdict::Deleted);
             let mut tasks: Ranges = deleted.map(|(task, _)| task.0).collect();
-            shown.get(&job.new.id).into_iter().for_each(|shown| tasks.subtract(shown));
+            self.ends.covered.get(&job.new.id).into_iter().for_each(|covered| tasks.subtract(covered));
             if !tasks.is_empty() && job.ended_ms / 1000 >= since_s {
                 let row = JobRow::of_job(self, &job.new);
                 rows.push(JobRow {
@@ -410,21 +412,25 @@ impl<'a> JobRow<'a> {
 mod tests {
     use files::layout::Layout;
     use plan::planner::testing::{Bench, new_job};
-    use plan::{Command, Exit, TaskRange};
+    use plan::{Command, Exit, JobId, TaskRange};
 
     use super::*;
 
-    /// The rows of a queue, with the accounting lines of its journal.
-    fn rows(bench: Bench, lines: Vec<String>, has_earlier_runs: bool) -> Vec<String> {
-        let dir = tempfile::tempdir().unwrap();
-        let view = View {
-            layout: Layout::new(dir.path()),
+    /// The view of a queue, with the accounting lines of its journal.
+    fn view_of(dir: &std::path::Path, bench: Bench, lines: Vec<String>) -> View {
+        View {
+            layout: Layout::new(dir),
             settings: bench.settings,
             queue: bench.queue,
             incoming: Default::default(),
             vms: Default::default(),
             lines,
-        };
+        }
+    }
+
+    fn rows(bench: Bench, lines: Vec<String>, has_earlier_runs: bool) -> Vec<String> {
+        let dir = tempfile::tempdir().unwrap();
+        let view = view_of(dir.path(), bench, lines);
         let listing = Listing::new(view, Some(&Wanted::default()), Units::default()).unwrap();
         let show = |row: &JobRow<'_>| format!("{} {} {}", row.id_text(), row.stage.code(), row.reason);
         let listed =
@@ -472,6 +478,21 @@ mod tests {
         ];
         assert_eq!(listed(true), all);
         assert_eq!(listed(false), all[1..]);
+    }
+
+    #[test]
+    fn unselected_line_replaces_an_earlier_one() {
+        let line =
+            |job: u64, status: i32| format!("q:n:g:ann:a:{job}:sge:0:5:5:6:0:{status}{}\n", ":0".repeat(32));
+        let dir = tempfile::tempdir().unwrap();
+        let lines = vec![line(1, 3), line(2, 3), line(3, 0), line(1, 0)];
+        let view = view_of(dir.path(), Bench::with_hosts(&[], &[("n", 1)]), lines);
+        let has_failed = |row: &JobRow<'_>| row.stage == Stage::Ended(State::Failed);
+        let listing =
+            Listing::selecting(view, Some(&Wanted::default()), Units::default(), has_failed).unwrap();
+        let rows = listing.rows(&Selection::default(), false);
+        assert_eq!(Vec::from_iter(rows.iter().map(|row| row.id)), [JobId(2)]);
+        assert!(!listing.ends.covered.contains_key(&JobId(3)));
     }
 
     #[test]

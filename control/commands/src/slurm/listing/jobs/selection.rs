@@ -44,6 +44,15 @@ impl Selection {
         self.jobs.is_empty() || self.jobs.contains_key(&job)
     }
 
+    /// Whether it means some task of a row.
+    pub fn touches(&self, row: &JobRow<'_>) -> bool {
+        match (self.jobs.get(&row.id), &row.tasks) {
+            (Some(None), _) => true,
+            (Some(Some(wanted)), Some(tasks)) => tasks.iter().any(|task| wanted.contains(task)),
+            _ => self.jobs.is_empty(),
+        }
+    }
+
     /// Keeps the rows that are meant. A task that is named gets a row of its own.
     pub(super) fn apply<'a>(&self, rows: Vec<JobRow<'a>>) -> Vec<JobRow<'a>> {
         if self.jobs.is_empty() {

@@ -1,24 +1,25 @@
 //! `qacct`: what finished jobs used, from the accounting file.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod lines;
+
+use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::hash::{BuildHasher, RandomState};
-use std::io::{BufRead, BufReader, Write};
-use std::os::unix::fs::MetadataExt;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use files::clock::now_ms;
 use files::layout::Layout;
 use files::{names, pattern};
-use plan::accounting::{FIELDS, FROM_ZERO, split_category};
+use plan::accounting::split_category;
 use plan::config::settings::InForce;
 use plan::ids::plain_number;
 use plan::{JobId, TaskRange};
+use queue::local_time;
 use queue::paths::QueuePaths;
-use queue::{ledger, local_time, recover};
 
 use crate::{Failure, Output, find, run, unknown_option, value_of, view};
+use lines::{Line, each, last_rotated, search, unwritten};
 
 const HELP: &str = "\
 usage: qacct [options]
@@ -41,37 +42,6 @@ Shows what finished jobs used. Without -j: totals.
 /// Runs `qacct` with the arguments behind its name.
 pub(crate) fn main(args: Vec<OsString>) -> ExitCode {
     run("qacct", args, HELP, qacct)
-}
-
-/// One line of the accounting file.
-struct Line(Vec<String>);
-
-impl Line {
-    fn parse(text: &str) -> Option<Line> {
-        let fields: Vec<String> = text.split(':').map(str::to_owned).collect();
-        (fields.len() >= FIELDS).then_some(Line(fields))
-    }
-
-    /// Field by its number in accounting(5), from 1.
-    fn field(&self, n: usize) -> &str {
-        self.0.get(n - 1).map_or("", String::as_str)
-    }
-
-    fn number(&self, n: usize) -> f64 {
-        self.field(n).parse().unwrap_or(0.0)
-    }
-
-    /// `None` for a job that is no array.
-    fn task(&self) -> Option<u64> {
-        self.field(36).parse().ok().filter(|task| *task > 0 || self.field(40).ends_with(FROM_ZERO))
-    }
-
-    fn time(&self, n: usize) -> String {
-        match self.field(n).parse() {
-            Ok(0) | Err(_) => "-/-".into(),
-            Ok(seconds) => local_time::long(seconds),
-        }
-    }
 }
 
 /// The options that select by a field and give totals for each of its values: option, title and field number.
@@ -137,7 +107,7 @@ fn parse(args: Vec<String>) -> Result<Args, Failure> {
 }
 
 impl Args {
-    fn wants(&self, line: &Line) -> bool {
+    fn wants(&self, line: &Line<'_>) -> bool {
         let is_meant = |(key, wanted): (&usize, &Option<String>)| {
             let (option, _, field) = KEYS[*key];
             let matches = if option == "-h" { names::host_matches } else { pattern::matches };
@@ -156,77 +126,6 @@ impl Args {
     }
 }
 
-/// The lines that the journal has and no file has yet. Their jobs have left `qstat` already.
-fn unwritten(layout: &Layout) -> Result<Vec<String>, Failure> {
-    let ledgers = recover::view(layout)?.ledgers;
-    let unwritten = ledger::unwritten(layout, ledgers.iter().map(|(_, ledger)| ledger).collect())?;
-    Ok(unwritten.into_iter().map(|ledger| ledger.line.clone()).collect())
-}
-
-/// Gives every line of a file to `take`, and then the `unwritten` ones that the file has not gained meanwhile. Lines that
-/// aren't whole are left out: the last one may be in the making. Returns whether the file exists.
-fn each(
-    path: &Path,
-    unwritten: &[String],
-    mut take: impl FnMut(Line) -> Result<(), Failure>,
-) -> Result<bool, Failure> {
-    let cannot = |e| Failure::new(format!("can't read {}: {e}", path.display()));
-    let mut file = match std::fs::File::open(path) {
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => None,
-        other => Some(BufReader::with_capacity(1 << 18, other.map_err(cannot)?)),
-    };
-    let mut give = |text: &str| match Line::parse(text.trim_end_matches('\n')) {
-        Some(line) if !text.starts_with('#') => take(line),
-        _ => Ok(()),
-    };
-    let (mut missing, mut bytes) = (BTreeSet::from_iter(unwritten.iter().map(String::as_str)), Vec::new());
-    while let Some(file) = &mut file
-        && file.read_until(b'\n', &mut bytes).map_err(cannot)? > 0
-    {
-        let text = String::from_utf8_lossy(&bytes);
-        if text.ends_with('\n') || !missing.iter().any(|line| line.starts_with(&*text)) {
-            missing.remove(&*text);
-            give(&text)?;
-        }
-        bytes.clear();
-    }
-    unwritten.iter().filter(|line| missing.contains(line.as_str())).try_for_each(|line| give(line))?;
-    Ok(file.is_some())
-}
-
-/// The last rotated file with its inode and size, if this user may read it.
-fn last_rotated(layout: &Layout) -> Result<Option<(PathBuf, u64, u64)>, Failure> {
-    let last = ledger::rotated(layout)?.into_iter().next();
-    Ok(last
-        .filter(|(path, _)| std::fs::File::open(path).is_ok())
-        .map(|(path, meta)| (path, meta.ino(), meta.len())))
-}
-
-/// Gives the wanted lines of the last rotated file and of the present one to `take`, because a job's runs may have ended
-/// on both sides of a rotation. A line that both have counts once. Returns whether there was any.
-fn search(
-    layout: &Layout,
-    wants: impl Fn(&Line) -> bool,
-    mut take: impl FnMut(&Line) -> Result<(), Failure>,
-) -> Result<bool, Failure> {
-    let (hasher, mut given) = (RandomState::new(), BTreeSet::new());
-    let mut read = |path: &Path, unwritten: &[String]| {
-        let mut new = Vec::new();
-        each(path, unwritten, |line| match wants(&line).then(|| hasher.hash_one(&line.0)) {
-            Some(hash) if !given.contains(&hash) => take(&line).map(|()| new.push(hash)),
-            _ => Ok(()),
-        })
-        .map(|_| given.extend(new))
-    };
-    let before = last_rotated(layout)?;
-    before.iter().try_for_each(|(path, ..)| read(path, &[]))?;
-    read(&layout.accounting(), &unwritten(layout)?)?;
-    // The file may have been rotated meanwhile.
-    let after = last_rotated(layout)?;
-    after.iter().filter(|_| after != before).try_for_each(|(path, ..)| read(path, &[]))?;
-    Ok(!given.is_empty())
-}
-
 /// For an accounting file that is missing. `rotated` is the last rotated one.
 fn no_file(path: &Path, rotated: Option<&Path>) -> Failure {
     let why = rotated.map_or("no job has finished yet".to_owned(), |rotated| {
@@ -237,12 +136,13 @@ fn no_file(path: &Path, rotated: Option<&Path>) -> Failure {
 
 /// Exit statuses of a job's runs, for `qsub -sync y` when the queue forgot the job.
 pub(crate) fn exit_statuses(layout: &Layout, id: JobId) -> Result<Vec<i32>, Failure> {
-    let (mut found, id) = (Vec::new(), id.to_string());
-    let take = |line: &Line| {
+    let number = id.to_string();
+    let mut found = Vec::new();
+    let take = |line: &Line<'_>| {
         found.extend(line.field(13).parse::<i32>().ok());
         Ok(())
     };
-    search(layout, |line| line.field(6) == id, take)?;
+    search(layout, Some(id), |line| line.field(6) == number, take)?;
     Ok(found)
 }
 
@@ -252,7 +152,7 @@ fn qacct(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
         return match &asked.file {
             Some(path) => totals(out, (path, None), &[], &asked),
             None => find::layout().and_then(|layout| {
-                let rotated = last_rotated(&layout)?.map(|(path, ..)| path);
+                let rotated = last_rotated(&layout)?.map(|rotated| rotated.path);
                 totals(out, (&layout.accounting(), rotated.as_deref()), &unwritten(&layout)?, &asked)
             }),
         };
@@ -260,8 +160,8 @@ fn qacct(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
     // A file that is named can be read without a cluster.
     let settings = find::layout().ok().and_then(|layout| InForce::load(&layout).ok());
     let as_grid_engine = settings.is_some_and(|in_force| view::has_grid_engine_output(&in_force.settings));
-    let mut take = |line: Line| {
-        if asked.wants(&line) { show(out, &line, as_grid_engine).map(|()| true) } else { Ok(false) }
+    let mut take = |line: &Line<'_>| {
+        if asked.wants(line) { show(out, line, as_grid_engine).map(|()| true) } else { Ok(false) }
     };
     let mut found = false;
     match (&asked.file, job) {
@@ -270,9 +170,11 @@ fn qacct(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
                 return Err(no_file(path, None));
             }
         }
-        (None, Some(_)) => {
+        (None, Some(job)) => {
+            let layout = find::layout()?;
+            let number = plain_number(job).map(JobId);
             found =
-                search(&find::layout()?, |line| asked.wants(line), |line| show(out, line, as_grid_engine))?;
+                search(&layout, number, |line| asked.wants(line), |line| show(out, line, as_grid_engine))?;
         }
         (None, None) => {
             let layout = find::layout()?;
@@ -324,7 +226,7 @@ pub(crate) fn signal_text(status: &str) -> Option<&'static str> {
     TEXTS.split(',').nth(status.parse::<usize>().ok()?.checked_sub(129)?)
 }
 
-fn show(out: &mut impl Write, line: &Line, as_grid_engine: bool) -> Result<(), Failure> {
+fn show(out: &mut impl Write, line: &Line<'_>, as_grid_engine: bool) -> Result<(), Failure> {
     writeln!(out, "{}", "=".repeat(62))?;
     let plain = |n: usize| line.field(n).to_owned();
     let seconds = |n: usize| format!("{:.3}s", line.number(n));
@@ -401,7 +303,7 @@ fn totals(
         sums.insert(Vec::new(), [0.0; 7]);
     }
     let exists = each(path, unwritten, |line| {
-        if asked.wants(&line) {
+        if asked.wants(line) {
             let key = keys.iter().map(|(_, n)| line.field(*n).to_owned()).collect();
             let sum = sums.entry(key).or_default();
             for (slot, n) in sum.iter_mut().zip([14, 15, 16, 37, 38, 39, 41]) {
