@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustix::fs::OFlags;
 
+use crate::progress::Progress;
 use crate::{At, Error, Result, shown, tree};
 
 /// The prefix of temporary names. Only the creator of such a file reads it.
@@ -37,6 +38,7 @@ pub trait Faults: Send + Sync {
 #[derive(Clone, Default)]
 pub struct Disk {
     faults: Option<Arc<dyn Faults>>,
+    progress: Option<Progress>,
 }
 
 impl std::fmt::Debug for Disk {
@@ -48,11 +50,22 @@ impl std::fmt::Debug for Disk {
 impl Disk {
     /// A disk that crashes where `faults` says.
     pub fn faulty(faults: Arc<dyn Faults>) -> Self {
-        Disk { faults: Some(faults) }
+        Disk { faults: Some(faults), progress: None }
+    }
+
+    /// A disk that counts each act as a step of `progress`. One round of a daemon can have many slow acts.
+    pub fn noting(progress: Progress) -> Self {
+        Disk { faults: None, progress: Some(progress) }
+    }
+
+    /// Begins an act. The result is that of [`Faults::crash`].
+    fn begin(&self, act: &'static str, len: usize) -> Option<usize> {
+        self.progress.iter().for_each(Progress::note);
+        self.faults.as_ref()?.crash(act, len)
     }
 
     fn before(&self, act: &'static str) -> Result<()> {
-        match self.faults.as_ref().and_then(|f| f.crash(act, 0)) {
+        match self.begin(act, 0) {
             Some(_) => Err(Error::Crashed),
             None => Ok(()),
         }
@@ -99,7 +112,7 @@ impl Disk {
             .custom_flags(OFlags::NOFOLLOW.bits().cast_signed())
             .open(tmp)
             .at("create", tmp)?;
-        if let Some(out) = self.faults.as_ref().and_then(|f| f.crash("write", bytes.len())) {
+        if let Some(out) = self.begin("write", bytes.len()) {
             file.write_all(bytes.get(..out).unwrap_or(bytes)).at("write", tmp)?;
             return Err(Error::Crashed);
         }
@@ -175,7 +188,7 @@ impl Disk {
 
     /// Writes all bytes at an offset of an open file.
     pub fn write_at(&self, file: &File, path: &Path, offset: u64, bytes: &[u8]) -> Result<()> {
-        if let Some(out) = self.faults.as_ref().and_then(|f| f.crash("write_at", bytes.len())) {
+        if let Some(out) = self.begin("write_at", bytes.len()) {
             file.write_all_at(bytes.get(..out).unwrap_or(bytes), offset).at("write", path)?;
             return Err(Error::Crashed);
         }
@@ -368,6 +381,20 @@ mod tests {
         assert_eq!(std::fs::metadata(&path).unwrap().mode() & 0o777, 0o666);
         let below = path.join("b");
         assert!(matches!(publish(&below, b"2", 0o600), Err(Error::Io { path, .. }) if path == below));
+    }
+
+    #[test]
+    fn each_act_counts_as_progress() {
+        let dir = tempfile::tempdir().unwrap();
+        let progress = Progress::default();
+        let disk = Disk::noting(progress.clone());
+        disk.publish(dir.path(), "a", b"1", 0o644).unwrap();
+        assert_eq!(progress.count(), 3, "create, write and rename");
+        let path = dir.path().join("b");
+        let file = File::create(&path).unwrap();
+        disk.write_at(&file, &path, 0, b"2").unwrap();
+        disk.sync_data(&file, &path).unwrap();
+        assert_eq!(progress.count(), 5);
     }
 
     #[test]

@@ -42,6 +42,7 @@ pub mod message;
 pub mod mounts;
 pub mod names;
 pub mod pattern;
+pub mod progress;
 pub mod request;
 pub mod rollback;
 pub mod saved;

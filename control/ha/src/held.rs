@@ -7,14 +7,16 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use files::clock::uptime;
 use files::layout::Layout;
+use files::progress::Progress;
 use files::{At, Error, Result, Stop, shown};
 use rustix::io::Errno;
 
 use crate::attributes::{self, Heartbeat, Reach};
+use crate::stall::StallDetector;
 
 /// Time between two heartbeats.
 const HEARTBEAT_EVERY: Duration = Duration::from_millis(500);
@@ -26,19 +28,19 @@ pub struct Terms {
     pub reach: Reach,
     /// Others may break the lock after this long without a heartbeat. `None`: the holder writes none.
     pub timeout: Option<Duration>,
-    /// The heartbeat stops when [`HeldLock::note_progress`] was not called for this long.
-    pub progress_within: Option<Duration>,
+    /// The heartbeat stops while [`HeldLock::progress`] shows that the work is stuck.
+    pub needs_progress: bool,
 }
 
 impl Terms {
     /// For an uncontended lock.
     pub const fn without_heartbeat(reach: Reach) -> Terms {
-        Terms { reach, timeout: None, progress_within: None }
+        Terms { reach, timeout: None, needs_progress: false }
     }
 
     /// A lock that others may break after `timeout` without a heartbeat.
     pub const fn with_heartbeat(reach: Reach, timeout: Duration) -> Terms {
-        Terms { reach, timeout: Some(timeout), progress_within: None }
+        Terms { reach, timeout: Some(timeout), needs_progress: false }
     }
 }
 
@@ -89,8 +91,6 @@ pub struct Tenure {
     ended: Stop,
     /// The [`uptime`] in milliseconds until which no other process can get the lock.
     guaranteed_until_ms: AtomicU64,
-    /// The [`uptime`] in milliseconds of the last [`HeldLock::note_progress`].
-    progress_ms: AtomicU64,
 }
 
 fn ms(time: Duration) -> u64 {
@@ -137,6 +137,7 @@ pub struct HeldLock {
     path: PathBuf,
     guarded: bool,
     tenure: Arc<Tenure>,
+    progress: Progress,
 }
 
 impl HeldLock {
@@ -153,17 +154,18 @@ impl HeldLock {
             loss: OnceLock::new(),
             ended: Stop::new(),
             guaranteed_until_ms: AtomicU64::new(u64::MAX),
-            progress_ms: AtomicU64::new(ms(uptime())),
         });
-        let held = HeldLock { file: Arc::new(file), path: path.to_owned(), guarded, tenure };
+        let progress = Progress::default();
+        let held = HeldLock { file: Arc::new(file), path: path.to_owned(), guarded, tenure, progress };
         if guarded {
             held.spawn("guard", |file, tenure| tenure.end(Loss::of(attributes::wait_for_loss(file))))?;
         }
         if let Some(timeout) = terms.timeout {
             let generation =
                 guarded.then(|| attributes::generation(&held.file)).transpose().at("query", path)?;
-            let mut pacemaker =
-                Pacemaker { generation, timeout, progress_within: terms.progress_within, count: 0 };
+            let stall =
+                terms.needs_progress.then(|| StallDetector::new(held.progress.clone(), HEARTBEAT_EVERY));
+            let mut pacemaker = Pacemaker { generation, timeout, stall, count: 0 };
             pacemaker.beat(&held.file, &held.tenure).at("write the heartbeat of", path)?;
             let path = path.to_owned();
             held.spawn("heartbeat", move |file, tenure| pacemaker.run(file, &path, tenure))?;
@@ -192,9 +194,9 @@ impl HeldLock {
         self.guarded.then(|| format!("/proc/{}/fd/{}", std::process::id(), self.file.as_raw_fd()).into())
     }
 
-    /// See [`Terms::progress_within`].
-    pub fn note_progress(&self) {
-        self.tenure.progress_ms.store(ms(uptime()), Ordering::Release);
+    /// The holder counts the steps of its work here, if it has [`Terms::needs_progress`].
+    pub fn progress(&self) -> &Progress {
+        &self.progress
     }
 
     /// Asks the mount whether the tenure has ended. An `EIO` elsewhere can arrive before the news of the loss.
@@ -239,7 +241,7 @@ struct Pacemaker {
     /// `None` on a filesystem without guards, where only the mount's presence is checked.
     generation: Option<u64>,
     timeout: Duration,
-    progress_within: Option<Duration>,
+    stall: Option<StallDetector>,
     count: u64,
 }
 
@@ -261,9 +263,7 @@ impl Pacemaker {
 
     fn run(mut self, file: &File, path: &Path, tenure: &Tenure) {
         while !tenure.ended.wait(HEARTBEAT_EVERY) {
-            let idle =
-                uptime().saturating_sub(Duration::from_millis(tenure.progress_ms.load(Ordering::Acquire)));
-            if self.progress_within.is_some_and(|within| idle > within) {
+            if self.stall.as_mut().is_some_and(|stall| stall.is_stuck(Instant::now())) {
                 continue;
             }
             if has_lost_its_name(file, path) {

@@ -6,6 +6,7 @@
 //! |---|---|
 //! | [`contender`] | waits for a lock, and breaks that of a holder whose heartbeat is stale |
 //! | [`held`] | guards a lock, renews its heartbeat and reports its loss |
+//! | [`stall`] | decides when the work behind a heartbeat is stuck |
 //! | [`attributes`] | the mount's extended attributes for locks and guards |
 //! | [`failover`] | `config/failover.toml`: the timeouts and the notification command |
 //! | [`command`], [`process_tree`], [`stage`] | start a command under the guard, and kill all of it when the lock may be lost |
@@ -39,6 +40,7 @@ pub mod process_tree;
 mod run;
 pub mod silence;
 pub mod stage;
+pub mod stall;
 pub mod stream;
 
 pub use children::Children;

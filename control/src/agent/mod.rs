@@ -11,6 +11,7 @@
 //! 3. A submission runs only if it has the digest that the master accepted (`a_changed_submission_is_not_run`).
 //! 4. A started run with neither shepherd nor exit record is cleaned up and reported as lost. It is never started again
 //!    (`a_lost_run_leaves_nothing_behind`).
+//! 5. The heartbeats go on while a round waits for a file (`heartbeats_go_on_while_the_agent_waits_for_a_file`).
 //!
 //! [`end_jobs`] ends the runs when the host shuts down.
 
@@ -41,11 +42,13 @@ pub use crate::spool::SHUTDOWN_GRACE;
 use files::clock::now_ms;
 use files::disk::Disk;
 use files::layout::{Layout, exists};
+use files::progress::Progress;
 use files::users::{self, Person};
 use files::watch::{Changes, POLL};
 use files::{At, Error, Result, shown};
 use plan::record::failed;
 use plan::{Exit, Order, RunKey};
+use queue::heartbeat::Repeater;
 use queue::mailbox::State;
 use queue::message::{Assignment, HostStatus, PING, Report};
 use queue::reports::{self, Batch, End};
@@ -112,6 +115,7 @@ pub(crate) struct Agent {
     deferred: BTreeMap<RunKey, Deferred>,
     beat: u64,
     heartbeats: queue::heartbeat::Writer,
+    repeater: Option<Repeater>,
     /// Someone uses this workstation.
     in_use: bool,
     /// The host shuts down, so no run may begin.
@@ -149,6 +153,7 @@ impl Agent {
             deferred,
             beat,
             heartbeats: Default::default(),
+            repeater: None,
             in_use: false,
             is_closing: false,
             metrics: Default::default(),
@@ -417,11 +422,27 @@ impl Agent {
         Ok(next)
     }
 
+    /// Starts the thread that repeats a heartbeat which is late for `period`. The agent's disk must count `progress`.
+    fn start_repeater(&mut self, period: Duration, progress: Progress) -> Result<()> {
+        // The host takes no runs before the agent's own first heartbeat.
+        self.repeater = Some(Repeater::start(&self.layout, self.status(false), period, progress)?);
+        Ok(())
+    }
+
     /// Publishes the host's status as a heartbeat.
     pub fn beat(&mut self, accepting: bool) -> Result<()> {
         self.beat += 1;
+        let status = self.status(accepting);
+        self.heartbeats.write(&self.disk, &self.layout, &status)?;
+        if let Some(repeater) = &self.repeater {
+            repeater.note(status);
+        }
+        Ok(())
+    }
+
+    fn status(&self, accepting: bool) -> HostStatus {
         let facts = host::facts();
-        let status = HostStatus {
+        HostStatus {
             host: self.config.hostname.clone(),
             slots: self.config.slots.unwrap_or(facts.cores),
             beat: self.beat,
@@ -434,8 +455,7 @@ impl Agent {
             address: self.config.address.or_else(host::address),
             protocol: Some(files::version::PROGRAM),
             ..facts
-        };
-        self.heartbeats.write(&self.disk, &self.layout, &status)
+        }
     }
 }
 

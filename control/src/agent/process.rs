@@ -7,6 +7,7 @@ use files::clock::SteadyClock;
 use files::disk::{self, Disk};
 use files::layout::Layout;
 use files::names::check_host_name;
+use files::progress::Progress;
 use files::watch::{Changes, Interest, Watch};
 use files::{At, Error, Result, Stop, WarnOnce, rollback, shown};
 use ha::attributes::Reach;
@@ -166,11 +167,13 @@ impl Process<'_> {
         watch.add(&layout.assign(&self.config.hostname), Dir::Assignments, Interest::Everything);
         watch.add(&layout.config(), Dir::Config, Interest::Everything);
         watch.add_local(&self.spool.events(), Dir::Events, Interest::Arrivals);
-        let mut agent =
-            Agent::open(self.config.clone(), layout.clone(), Disk::default(), self.spool.clone())?;
+        let progress = Progress::default();
+        let disk = Disk::noting(progress.clone());
+        let mut agent = Agent::open(self.config.clone(), layout.clone(), disk, self.spool.clone())?;
         agent.is_guarded = held.is_guarded();
         agent.inbox.newest = self.newest_mailbox;
         let (mut failover, mut clock) = (FailoverFile::default(), SteadyClock::start());
+        agent.start_repeater(failover.now.host_heartbeat(true), progress.clone())?;
         let (mut changes, mut next_beat) = (Changes::everything(), Instant::now());
         let mut meter = vm::host::Meter::new(&self.config.for_managers());
         let (mut workstation, sampler) = (
@@ -180,6 +183,7 @@ impl Process<'_> {
         let _usage = super::usage::start(self.spool.clone(), &layout.host(&self.config.hostname))?;
         let lost: Vec<_> = held.tenure().ended().fd().into_iter().collect();
         while !self.stop.is_set() {
+            progress.note();
             if held.tenure().loss().is_some() {
                 return Ok(());
             }
@@ -187,9 +191,11 @@ impl Process<'_> {
                 return Err(std::io::Error::other(Loss::RolledBack.to_string())).at("use", layout.root());
             }
             if changes.touches(&Dir::Config) {
-                workstation.configure(layout, &self.config.hostname)?;
                 failover.reload(layout)?;
-                next_beat = next_beat.min(Instant::now() + failover.now.host_heartbeat(true));
+                let longest_period = failover.now.host_heartbeat(true);
+                agent.repeater.iter().for_each(|repeater| repeater.set_period(longest_period));
+                next_beat = next_beat.min(Instant::now() + longest_period);
+                workstation.configure(layout, &self.config.hostname)?;
             }
             sampler.set_idle(agent.runs.is_empty());
             let virtualization = self.surveyor.latest();
@@ -211,6 +217,8 @@ impl Process<'_> {
             self.warn_once.clear();
             changes = watch.wait(next_step.min(next_beat.saturating_duration_since(Instant::now())), &lost);
         }
+        // No repetition may follow the last heartbeat.
+        agent.repeater = None;
         // Without this the master finds out by the silence.
         if let Err(error) = agent.beat(false) {
             tracing::debug!(%error, "the host's last heartbeat was not written");

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use files::disk::{self, Disk};
+use files::progress::Progress;
 use files::sealed::{self, Kind};
 use files::watch::{Changes, POLL};
 use files::{At, Error, Result, Stop, WarnOnce};
@@ -175,11 +176,14 @@ fn keep_reporting(config: &AgentConfig, ended: &Stop) {
 fn report(config: &AgentConfig, ended: &Stop) -> Result<()> {
     let spool = Spool::open(&Disk::default(), &config.spool)?;
     let (layout, _held) = take_host(config, &spool)?;
-    let mut agent =
-        Agent { is_closing: true, ..Agent::open(config.clone(), layout.clone(), Disk::default(), spool)? };
+    let progress = Progress::default();
+    let disk = Disk::noting(progress.clone());
+    let mut agent = Agent { is_closing: true, ..Agent::open(config.clone(), layout.clone(), disk, spool)? };
+    agent.start_repeater(POLL, progress.clone())?;
     let mut shepherds = Processes::new(config.shepherd_command.clone());
     loop {
         let is_last = ended.is_set();
+        progress.note();
         agent.beat(false)?;
         agent.step(&mut shepherds, &Changes::everything())?;
         if is_last {

@@ -34,8 +34,6 @@ pub(super) const LOCK_POLL: Duration = Duration::from_millis(100);
 const STEP_DOWN_PAUSE: Duration = Duration::from_secs(3);
 /// Under load, the rounds begin this far apart, so that each commits a group of decisions.
 const GROUP_EVERY: Duration = Duration::from_millis(40);
-/// A master whose round takes longer than this stops its heartbeat, so that a standby takes over.
-const ROUND_MAX: Duration = Duration::from_secs(30);
 
 /// Runs the master until `stop` is set. While another master is active, it stands by.
 ///
@@ -118,7 +116,7 @@ fn stand_by(
     failover.reload(layout)?;
     while !stop.is_set() {
         let terms = Terms::with_heartbeat(Reach::Process, failover.now.lock_timeout);
-        if let Some(held) = contender.try_take(Terms { progress_within: Some(ROUND_MAX), ..terms })? {
+        if let Some(held) = contender.try_take(Terms { needs_progress: true, ..terms })? {
             presence.renew()?;
             return Ok(Some((held, follower)));
         }
@@ -156,7 +154,7 @@ fn lead(
     watch.add(&layout.vms(), Dir::Vms, Interest::Everything);
     watch.add(&layout.vm_requests(), Dir::VmRequests, Interest::Arrivals);
     watch.add(&layout.vm_reports(), Dir::VmReports, Interest::Arrivals);
-    let mut master = Master::open_or_rebuild(config.clone(), layout, follower, &|| held.note_progress())?;
+    let mut master = Master::open_or_rebuild(config.clone(), layout, follower, held.progress())?;
     master.is_guarded = held.is_guarded();
     let mut metrics = Metrics::start(&master)?;
     let lost: Vec<_> = held.tenure().ended().fd().into_iter().collect();
@@ -165,7 +163,7 @@ fn lead(
         if held.tenure().loss().is_some() {
             return Ok(());
         }
-        held.note_progress();
+        held.progress().note();
         let begun = Instant::now();
         let more = export::MASTER_ROUNDS.observe_closure_duration(|| master.step(&changes))?;
         metrics.sample(&master);

@@ -22,6 +22,10 @@ pub const TESTS: &[(&str, fn())] = &[
     ("crash::there_is_one_master_and_the_next_takes_over", there_is_one_master_and_the_next_takes_over),
     ("crash::numbers_are_never_given_out_again", numbers_are_never_given_out_again),
     ("crash::a_spool_of_another_cluster_is_refused", a_spool_of_another_cluster_is_refused),
+    (
+        "crash::heartbeats_go_on_while_the_agent_waits_for_a_file",
+        heartbeats_go_on_while_the_agent_waits_for_a_file,
+    ),
 ];
 
 fn jobs_are_accepted_without_a_master() {
@@ -300,4 +304,18 @@ fn a_spool_of_another_cluster_is_refused() {
         .output()
         .unwrap();
     assert!(String::from_utf8(out.stderr).unwrap().contains("is the filesystem mounted?"));
+}
+
+fn heartbeats_go_on_while_the_agent_waits_for_a_file() {
+    let mut c = Cluster::new(1);
+    c.configure("failover.toml", "host_timeout = '3s'\n");
+    // The agent's first round reads this file, and waits for a writer that never comes.
+    c.ok(&format!("mkdir {0}; mkfifo {0}/boot", c.spool().display()));
+    c.start_agent();
+    let layout = files::layout::Layout::new(&c.root());
+    let mut beats = std::collections::BTreeSet::new();
+    eventually("three heartbeats", || {
+        beats.extend(queue::heartbeat::read(&layout, "node1").unwrap().map(|status| status.beat));
+        (beats.len() >= 3).then_some(())
+    });
 }

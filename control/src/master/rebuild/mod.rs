@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 
 use files::disk::{self, Disk};
 use files::layout::{Layout, make};
+use files::progress::Progress;
 use files::rollback::{self, Rollbacks};
 use files::{At, Error, Result, shown, version};
 use ha::hook::Event;
@@ -72,23 +73,24 @@ impl Master {
         config: MasterConfig,
         layout: &Layout,
         follower: Follower,
-        note_progress: &dyn Fn(),
+        progress: &Progress,
     ) -> Result<Master> {
         let rollbacks = read_rollbacks(layout)?;
-        let disk = Disk::default();
+        let disk = Disk::noting(progress.clone());
         if !rollbacks.is_pending() {
             return Master::open(config, layout.clone(), disk, follower);
         }
+        let note_progress = || progress.note();
         let count = rollbacks.latest();
         let dir = layout.root().join(format!("rollback.{count}"));
         make(&disk, &dir, 0o700, false)?;
-        let lost = lost_files::sweep(layout, &dir, note_progress)?;
+        let lost = lost_files::sweep(layout, &dir, &note_progress)?;
         check_configuration(layout, &lost)?;
         for path in lost {
             tracing::error!(path = %path.display(), "the rollback has lost the data of a file: write it again");
         }
         let steps = count - rollbacks.rebuilt.unwrap_or(0);
-        let first_job = jobs::rebuild(layout, &dir, steps, note_progress)?;
+        let first_job = jobs::rebuild(layout, &dir, steps, &note_progress)?;
         vms::rebuild(layout, count)?;
         masters::forget_others(layout, &config.hostname)?;
 

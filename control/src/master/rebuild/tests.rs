@@ -19,7 +19,12 @@ use super::*;
 use crate::testing::{cluster, submit};
 
 fn begin_term(layout: &Layout) -> Result<Master> {
-    Master::open_or_rebuild(MasterConfig::new(layout.root()), layout, Follower::default(), &|| {})
+    Master::open_or_rebuild(
+        MasterConfig::new(layout.root()),
+        layout,
+        Follower::default(),
+        &Progress::default(),
+    )
 }
 
 /// A round in which the host `n` has one slot.

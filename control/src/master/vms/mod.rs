@@ -23,6 +23,7 @@ use files::layout::Layout;
 use files::watch::{Changes, POLL};
 use files::{At, Result, disk};
 use ha::contender::Contender;
+use ha::silence::Silence;
 use plan::planner::{Applicant, Tenant, place_vm};
 use plan::{Allocation, NewJob};
 use vm::messages::{Assignment, End};
@@ -44,6 +45,8 @@ pub(super) struct Vms {
     /// The ends that the records do not show yet.
     ends: BTreeMap<u64, End>,
     locks: BTreeMap<u64, Contender>,
+    /// The runs that their hosts have not reported yet.
+    unanswered: BTreeMap<u64, Silence<()>>,
     /// The assignments in the hosts' directories, by host and run. `None`: an earlier master has written it.
     assigned: BTreeMap<(String, u64), Option<Assignment>>,
     /// The overlays that this master has published.
@@ -69,6 +72,7 @@ impl Vms {
             tenants,
             ends,
             locks,
+            unanswered: BTreeMap::new(),
             assigned,
             published,
             requests: Backlog::new(layout.vm_requests()),
@@ -94,7 +98,7 @@ impl Master {
         self.read_vm_reports(changes)?;
         if is_due {
             self.vms.round_due = now + POLL / 2;
-            self.find_lost_runs()?;
+            self.find_lost_runs(now)?;
         }
         self.find_deleted_vms(changes)?;
         self.settle_vms()?;

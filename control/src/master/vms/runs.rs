@@ -9,12 +9,14 @@
 //! | any other | when its host is down, and the VM is to stop or migrate or `lost_after` is over |
 
 use std::collections::btree_map::Entry;
+use std::time::{Duration, Instant};
 
 use files::clock::now_ms;
 use files::watch::{Changes, POLL};
 use files::{Error, Result};
 use ha::contender::Contender;
 use ha::hook::{self, Event};
+use ha::silence::Silence;
 use vm::messages::{End, Handover, RunFiles};
 use vm::paths::VmPaths;
 use vm::state::{Goal, Phase, Run, Vm};
@@ -22,8 +24,9 @@ use vm::state::{Goal, Phase, Run, Vm};
 use super::has_directory;
 use crate::master::{Dir, Master};
 
-/// A run whose host has not taken it up after this long is placed again.
-const ANSWER_WITHIN_MS: i64 = 20_000;
+/// A run whose host has not taken it up after this long is placed again. The time in which the master waits for its own
+/// writes does not count (`slow_round_does_not_take_a_run_from_its_host`).
+const ANSWER_WITHIN: Duration = Duration::from_secs(20);
 
 impl Master {
     pub(super) fn read_vm_reports(&mut self, changes: &Changes<Dir>) -> Result<()> {
@@ -51,13 +54,16 @@ impl Master {
     }
 
     /// Applies the table in the module's description.
-    pub(super) fn find_lost_runs(&mut self) -> Result<()> {
+    pub(super) fn find_lost_runs(&mut self, now: Instant) -> Result<()> {
+        let mut earlier = std::mem::take(&mut self.vms.unanswered);
         let mut suspects = Vec::new();
         for (vm, run) in self.vms.state.vms.values().flat_map(|vm| vm.runs().map(move |run| (vm, run))) {
             if run.phase == Phase::Assigned {
-                if now_ms() - run.since_ms > ANSWER_WITHIN_MS {
+                let mut silence = earlier.remove(&run.number).unwrap_or_else(|| Silence::new(POLL));
+                if silence.observe((), now) > ANSWER_WITHIN {
                     self.vms.ends.entry(run.number).or_insert(End::Unanswered);
                 }
+                self.vms.unanswered.insert(run.number, silence);
             } else if vm.spec.ha || self.is_given_up(vm, run) {
                 suspects.push((run.number, vm.spec.ha));
             }
@@ -132,5 +138,35 @@ impl Master {
             self.vms.state.vms.remove(&name);
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use files::disk::Disk;
+
+    use super::*;
+    use crate::testing::cluster;
+
+    #[test]
+    fn slow_round_does_not_take_a_run_from_its_host() {
+        const SLOW_ROUND: Duration = Duration::from_secs(60);
+        let (_dir, layout) = cluster();
+        let mut master = Master::for_test(&layout, Disk::default()).unwrap();
+        let since_ms = now_ms() - SLOW_ROUND.as_millis() as i64;
+        let run = Run { number: 1, host: "n".into(), phase: Phase::Assigned, since_ms, ..Run::default() };
+        master.vms.state.vms.insert("a".into(), Vm { run: Some(run), ..Vm::default() });
+        let mut now = Instant::now();
+        for _ in 0..2 {
+            now += SLOW_ROUND;
+            master.find_lost_runs(now).unwrap();
+        }
+        assert!(master.vms.ends.is_empty());
+        for _ in 0..ANSWER_WITHIN.as_secs() {
+            now += POLL;
+            master.find_lost_runs(now).unwrap();
+        }
+        assert_eq!(master.vms.ends.get(&1), Some(&End::Unanswered));
     }
 }

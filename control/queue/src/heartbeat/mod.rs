@@ -1,12 +1,15 @@
 //! A host's status in `status/HOST`, which is also its agent's heartbeat.
 //!
 //! The agent replaces the file when a lasting fact changes, such as its slots. Any other heartbeat sets an extended
-//! attribute of the file, which costs the namespace one log entry in place of five.
+//! attribute of the file, which costs the namespace one log entry in place of five. The [`Repeater`] sets that
+//! attribute while the agent waits for slow work.
 //!
 //! 1. The attribute, if there is one, is newer than the file's content (`reader_gets_the_last_heartbeat`).
 //! 2. The content has the host's lasting facts (`only_a_lasting_fact_replaces_the_file`).
 //! 3. Below [`version::STATUS_ATTRIBUTE`] every heartbeat replaces the file, because older programs read only that
 //!    (`older_programs_get_every_heartbeat`).
+
+mod repeater;
 
 use std::fs::File;
 
@@ -17,6 +20,8 @@ use rustix::fs::XattrFlags;
 use rustix::io::Errno;
 
 use crate::message::{HOST, HostStatus};
+
+pub use repeater::Repeater;
 
 const ATTRIBUTE: &str = "user.host.status";
 /// A larger status goes into the file.
