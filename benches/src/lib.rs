@@ -14,6 +14,7 @@ pub mod cold;
 pub mod fio;
 pub mod measure;
 pub mod metadata;
+pub mod model_cluster;
 pub mod python;
 pub mod report;
 pub mod sequential;

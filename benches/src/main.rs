@@ -1,28 +1,33 @@
 //! `brickyard-bench`: the mount beside the local disk, in one run, as a table.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use brickyard_benches::measure::{Scale, Workload, compare};
 use brickyard_benches::metadata::Metadata;
+use brickyard_benches::model_cluster::ModelCluster;
 use brickyard_benches::side::{Side, ensure_apart};
 use brickyard_benches::{cold, fio, report, sequential, tree};
+use brickyard_tests::hardware::Hardware;
+use brickyard_tests::janitor;
 use clap::Parser;
 
 /// Measures a mounted filesystem beside the local disk, in turns, and prints a table
 ///
 /// Each figure is the median of the repetitions. The large file is timed until it is on the disk; what is
 /// called cold is read after the kernel's caches were dropped, which needs root.
+///
+/// With model hardware in place of --mount and --local, it starts a cluster of the program in BRICKYARD_BIN.
 #[derive(Debug, Parser)]
 #[command(name = "brickyard-bench", version)]
 struct Options {
     /// Directory on the mount to measure in
     #[arg(long, value_name = "DIR")]
-    mount: PathBuf,
+    mount: Option<PathBuf>,
     /// Directory on the local disk to compare with; best on the disk the mount's data lies on
     #[arg(long, value_name = "DIR")]
-    local: PathBuf,
+    local: Option<PathBuf>,
     /// Seconds instead of minutes: shows that it works, not how fast it is
     #[arg(long)]
     quick: bool,
@@ -38,19 +43,29 @@ struct Options {
     /// Also write every figure to this file, as JSON
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
+    #[command(flatten)]
+    hardware: Hardware,
 }
 
 fn main() -> ExitCode {
-    match run(&Options::parse()) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("brickyard-bench: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    janitor::main("brickyard-bench", || run(&Options::parse()))
 }
 
 fn run(options: &Options) -> Result<()> {
+    match (&options.mount, &options.local) {
+        (Some(mount), Some(local)) if options.hardware == Hardware::default() => {
+            measure(options, mount, local)
+        }
+        (None, None) if options.hardware.has_models() => {
+            let cluster = ModelCluster::start(options.hardware)?;
+            measure(options, cluster.mount(), cluster.local())?;
+            cluster.stop()
+        }
+        _ => bail!("give either --mount and --local, or model hardware such as --hard-disks"),
+    }
+}
+
+fn measure(options: &Options, mount: &Path, local: &Path) -> Result<()> {
     let mut scale = if options.quick { Scale::QUICK } else { Scale::FULL };
     if let Some(repetitions) = options.repetitions {
         scale.repetitions = usize::from(repetitions);
@@ -59,7 +74,7 @@ fn run(options: &Options) -> Result<()> {
         scale.names = names as usize;
     }
     let workloads = chosen(options.only.as_deref())?;
-    ensure_apart(&options.mount, &options.local)?;
+    ensure_apart(mount, local)?;
     fio::need_fio()?;
     cold::drop_caches()?;
     // Before minutes are spent: can the results be written?
@@ -68,8 +83,8 @@ fn run(options: &Options) -> Result<()> {
     }
     // The large file, the one for random access and the tree are there one after another.
     let need_bytes = (scale.file_mib << 20) * 2;
-    let mount = Side::new("mount", &options.mount, need_bytes)?;
-    let local = Side::new("local", &options.local, need_bytes)?;
+    let mount = Side::new("mount", mount, need_bytes)?;
+    let local = Side::new("local", local, need_bytes)?;
     let mut rows = Vec::new();
     for workload in &workloads {
         if let Some((name, _)) = workload.rows().first() {

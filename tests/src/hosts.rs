@@ -6,6 +6,7 @@
 //! 1. Whatever is started ends with the harness, by panic too: the kernel kills the processes
 //!    with the test, mounts are detached, namespaces removed.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
@@ -18,6 +19,7 @@ use anyhow::{Context, Result, bail, ensure};
 use rustix::process::{Pid, Signal};
 
 use crate::cluster::{Workshop, binary, unmount_below};
+use crate::hardware::{Hardware, Impairment, ModelDisk};
 use crate::logs::Log;
 use crate::netns::{Host, World};
 use crate::run::{Done, Run};
@@ -252,6 +254,10 @@ pub struct HostCluster {
     mountpoint: PathBuf,
     allowed: Vec<String>,
     finished: bool,
+    hardware: Hardware,
+    admin_credential: PathBuf,
+    /// The model disks, by the name of their process.
+    disks: BTreeMap<String, ModelDisk>,
     world: World,
     workshop: Workshop,
 }
@@ -270,29 +276,36 @@ impl HostCluster {
 
     /// The same without a mount.
     pub fn prepare_with_bricks(shape: Shape) -> Result<HostCluster> {
-        let mut cluster = HostCluster::prepare(shape)?;
-        for at in 0..shape.bricks {
-            cluster.add_brick(at)?;
-        }
-        Ok(cluster)
+        HostCluster::prepare_with_servers_on(shape, 1, Hardware::default())
     }
 
-    /// The same with three namespace servers. They start first, because a running brick or mount needs seconds to learn of
-    /// a new one.
+    /// The same with three namespace servers.
     pub fn prepare_with_three_servers(shape: Shape) -> Result<HostCluster> {
-        let mut cluster = HostCluster::prepare(shape)?;
-        (0..2).try_for_each(|number| cluster.add_member(number))?;
+        HostCluster::prepare_with_servers_on(shape, 3, Hardware::default())
+    }
+
+    /// So many namespace servers and the bricks on some hardware, without a mount. The servers start first, because a running
+    /// brick or mount needs seconds to learn of a new one.
+    pub fn prepare_with_servers_on(shape: Shape, servers: usize, hardware: Hardware) -> Result<HostCluster> {
+        let mut cluster = HostCluster::prepare_on(shape, hardware)?;
+        (0..servers.saturating_sub(1)).try_for_each(|number| cluster.add_member(number))?;
         (0..shape.bricks).try_for_each(|number| cluster.add_brick(number))?;
         Ok(cluster)
     }
 
-    /// The same with the namespace alone: bricks and mount are to be started.
+    /// One namespace server alone: bricks and mount are to be started.
     pub fn prepare(shape: Shape) -> Result<HostCluster> {
+        HostCluster::prepare_on(shape, Hardware::default())
+    }
+
+    /// One namespace server alone on some hardware, which all later hosts get too.
+    pub fn prepare_on(shape: Shape, hardware: Hardware) -> Result<HostCluster> {
         let workshop = Workshop::new()?;
-        let mut world = World::new()?;
+        let mut world = World::on(hardware)?;
         let binary = binary()?;
         let host = world.host()?;
         let dir = workshop.path().join("namespace");
+        let disk = hardware.mount_namespace_disk(&dir)?;
         let listen = SocketAddr::new(host.address(), 7000);
         let init = host.run(&binary).args(words(&format!(
             "init --dir {} --listen {listen} --replicas {} --bricks {}",
@@ -301,6 +314,13 @@ impl HostCluster {
             shape.bricks
         )));
         init.ok()?;
+        let mut admin_credential = dir.join("admin.cred");
+        if disk.is_some() {
+            // Commands must work while that disk hangs.
+            let copy = workshop.path().join("admin.cred");
+            std::fs::copy(&admin_credential, &copy)?;
+            admin_credential = copy;
+        }
         let args = words(&format!("namespace --dir {}", dir.display()));
         let mut namespace = Process::new("namespace", &host, &binary, args);
         namespace.start()?;
@@ -317,6 +337,9 @@ impl HostCluster {
             mountpoint,
             allowed: vec![BUSY_MACHINE.to_owned()],
             finished: false,
+            hardware,
+            admin_credential,
+            disks: disk.into_iter().map(|disk| ("namespace".to_owned(), disk)).collect(),
             world,
             workshop,
         })
@@ -329,12 +352,16 @@ impl HostCluster {
 
     /// The same with more options for its first start, and with variables for every start.
     pub fn add_brick_with(&mut self, number: usize, more: &str, env: &[(&str, &str)]) -> Result<()> {
+        let name = format!("brick{number}");
         let dir = self.brick_dir(number);
+        if let Some(disk) = self.hardware.mount_data_disk(&dir)? {
+            self.disks.insert(name.clone(), disk);
+        }
         let host = self.world.host()?;
         let token = self.token("brick", &[])?;
         let mut args = words(&format!("brick --dir {} {more}", dir.display()));
         args.extend(self.join_args(&host, &token));
-        let mut brick = Process::new(&format!("brick{number}"), &host, &binary()?, args);
+        let mut brick = Process::new(&name, &host, &binary()?, args);
         env.iter().for_each(|(name, value)| brick.set_env(name, value));
         brick.start()?;
         // From now on the directory is enough.
@@ -361,7 +388,11 @@ impl HostCluster {
 
     /// A further member of the namespace, on a host of its own. `number` says how its directory is called.
     pub fn add_member(&mut self, number: usize) -> Result<()> {
-        let dir = self.workshop.path().join(format!("member{number}"));
+        let name = format!("member{number}");
+        let dir = self.workshop.path().join(&name);
+        if let Some(disk) = self.hardware.mount_namespace_disk(&dir)? {
+            self.disks.insert(name.clone(), disk);
+        }
         let host = self.world.host()?;
         let token = self.token("namespace", &[])?;
         let listen = SocketAddr::new(host.address(), 7000);
@@ -370,7 +401,7 @@ impl HostCluster {
             dir.display(),
             self.namespaces()
         ));
-        let mut member = Process::new(&format!("member{number}"), &host, &binary()?, args);
+        let mut member = Process::new(&name, &host, &binary()?, args);
         member.start()?;
         member.set_args(words(&format!("namespace --dir {}", dir.display())));
         self.members.push(member);
@@ -457,6 +488,26 @@ impl HostCluster {
         self.world.host()
     }
 
+    /// The hardware that the cluster was started on.
+    pub fn hardware(&self) -> Hardware {
+        self.hardware
+    }
+
+    /// The model disk of the process with this [name](Process::name).
+    pub fn disk(&self, name: &str) -> Result<&ModelDisk> {
+        self.disks.get(name).with_context(|| format!("{name} has no model disk"))
+    }
+
+    /// The model disks of all bricks.
+    pub fn brick_disks(&self) -> Result<Vec<&ModelDisk>> {
+        self.bricks.iter().map(|brick| self.disk(brick.name())).collect()
+    }
+
+    /// Impairs the links of all hosts, including later ones. They must be model links.
+    pub fn impair_links(&mut self, impairment: Impairment) -> Result<()> {
+        self.world.impair_links(impairment)
+    }
+
     /// Where the namespace answers.
     pub fn namespace_address(&self) -> SocketAddr {
         SocketAddr::new(self.namespace.host().address(), 7000)
@@ -484,7 +535,7 @@ impl HostCluster {
 
     /// The administrator's credential.
     pub fn admin_credential(&self) -> PathBuf {
-        self.workshop.path().join("namespace/admin.cred")
+        self.admin_credential.clone()
     }
 
     /// A join token.
@@ -572,7 +623,7 @@ impl HostCluster {
     fn checked(&self, data_too: bool) -> Result<Done> {
         let run = self.admin(&["check"])?;
         let run = if data_too { run.arg("--data-too") } else { run };
-        run.limit(Duration::from_secs(300)).run()
+        run.limit(self.hardware.stretch(Duration::from_secs(300))).run()
     }
 
     /// Announces WARN and ERROR lines that fit: parts in this order, separated by `.*`.
@@ -621,6 +672,8 @@ impl HostCluster {
 
 impl Drop for HostCluster {
     fn drop(&mut self) {
+        // A process that waits for a disk cannot be killed.
+        self.disks.values().for_each(ModelDisk::release);
         if !self.finished {
             let processes =
                 [&self.namespace, &self.mount].into_iter().chain(&self.bricks).chain(&self.mounts);

@@ -1,10 +1,11 @@
 //! The one place with `unsafe`: shared mappings, byte-range locks, leases, closes whose answer is heard, handles, threads with files of
-//! their own, and netlink, by the C library.
+//! their own, netlink and tap devices, by the C library.
 #![allow(unsafe_code)]
 
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd};
+use std::os::unix::fs::OpenOptionsExt;
 
 /// A shared, writable mapping of the beginning of a file.
 #[derive(Debug)]
@@ -286,4 +287,19 @@ pub fn route_socket() -> io::Result<File> {
     }
     // SAFETY: it has just been opened, and nobody else knows of it.
     Ok(unsafe { File::from_raw_fd(made) })
+}
+
+/// Creates a tap device in the network that the calling thread is in. It ends with the descriptor, which does not block.
+pub fn tap_device(name: &str) -> io::Result<File> {
+    let file = File::options().read(true).write(true).custom_flags(libc::O_NONBLOCK).open("/dev/net/tun")?;
+    let flags = (libc::IFF_TAP | libc::IFF_NO_PI) as u16;
+    // `struct ifreq`: the name, then the flags at the start of a union.
+    let mut request = [0u8; size_of::<libc::ifreq>()];
+    request[..libc::IFNAMSIZ - 1].iter_mut().zip(name.bytes()).for_each(|(to, byte)| *to = byte);
+    request[libc::IFNAMSIZ..][..2].copy_from_slice(&flags.to_ne_bytes());
+    // SAFETY: the descriptor is open, and the kernel reads and writes at most one `ifreq` at this address.
+    match unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, request.as_mut_ptr()) } {
+        0 => Ok(file),
+        _ => Err(io::Error::last_os_error()),
+    }
 }

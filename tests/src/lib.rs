@@ -27,6 +27,7 @@ pub mod disks;
 pub mod figure;
 pub mod fleet;
 pub mod guests;
+pub mod hardware;
 pub mod history;
 pub mod hosts;
 pub mod inbox;

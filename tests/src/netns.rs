@@ -7,23 +7,29 @@
 //! ```
 //!
 //! Nothing of it is seen by the rest of the machine: each test has a world of its own, so
-//! addresses don't collide. Files are shared by all hosts; only the network is apart.
+//! addresses don't collide. Files are shared by all hosts; only the network is apart. A link (`══`) is a veth pair, or a
+//! [`ModelLink`] with delay and loss.
 //!
 //! 1. A world ends with its test, by panic too; what a test that was killed left behind is swept by
 //!    the next one (`hosts_bootstrap::a_world_leaves_nothing`).
 
 use std::ffi::OsString;
-use std::io::{Read, Write};
+use std::fs::File;
+use std::io::{self, Read, Write};
 use std::net::{IpAddr, Ipv4Addr};
+use std::os::fd::AsFd;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use crate::netlink;
+use crate::hardware::{Hardware, Impairment, ModelLink};
 use crate::run::{Run, need};
+use crate::{kernel, netlink};
 
 const LIMIT: Duration = Duration::from_secs(20);
 /// Largest packet that TCP hands to a device unless it is told otherwise, in KiB.
@@ -35,6 +41,10 @@ const PREFIXES: [&str; 2] = ["byw-", "byh-"];
 pub struct World {
     name: String,
     hosts: u8,
+    /// That of a new host's link, if the links are models.
+    impairment: Option<Impairment>,
+    loss_seed: u64,
+    links: Vec<Arc<ModelLink>>,
 }
 
 /// A host in a world.
@@ -43,6 +53,7 @@ pub struct Host {
     world: String,
     name: String,
     number: u8,
+    link: Option<Arc<ModelLink>>,
 }
 
 fn ip(line: &str) -> Result<()> {
@@ -51,6 +62,24 @@ fn ip(line: &str) -> Result<()> {
 
 fn tc(line: &str) -> Result<()> {
     Run::new("tc").args(line.split_whitespace()).limit(LIMIT).ok().map(drop)
+}
+
+/// Does some work in a thread that is in a network namespace.
+fn inside<T: Send>(namespace: &str, work: impl FnOnce() -> io::Result<T> + Send) -> Result<T> {
+    let enter_and_work = || -> io::Result<T> {
+        let file = File::open(format!("/run/netns/{namespace}"))?;
+        move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network))?;
+        work()
+    };
+    let done = std::thread::scope(|scope| scope.spawn(enter_and_work).join());
+    done.map_err(|_| anyhow!("a thread panicked"))?.with_context(|| format!("in the network {namespace}"))
+}
+
+/// Creates one end of a model link.
+fn tap(namespace: &str, device: &str) -> Result<File> {
+    let file = inside(namespace, || kernel::tap_device(device)).context("cannot create a tap device")?;
+    ip(&format!("-n {namespace} link set {device} mtu {}", ModelLink::MTU))?;
+    Ok(file)
 }
 
 /// Names of namespaces that tests have made.
@@ -77,11 +106,22 @@ pub(crate) fn sweep() {
 impl World {
     /// An empty world. Needs root.
     pub fn new() -> Result<World> {
+        World::on(Hardware::default())
+    }
+
+    /// An empty world whose hosts get the links of this hardware.
+    pub fn on(hardware: Hardware) -> Result<World> {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         need(&[("ip", "iproute2"), ("tc", "iproute2"), ("nsenter", "util-linux")])?;
         sweep();
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
-        let world = World { name: format!("byw-{}-{number}", std::process::id()), hosts: 0 };
+        let world = World {
+            name: format!("byw-{}-{number}", std::process::id()),
+            hosts: 0,
+            impairment: hardware.impairment(),
+            loss_seed: hardware.loss_seed,
+            links: Vec::new(),
+        };
         let name = &world.name;
         ip(&format!("netns add {name}"))?;
         ip(&format!("-n {name} link add br0 type bridge"))?;
@@ -94,19 +134,34 @@ impl World {
         ensure!(self.hosts < 200, "too many hosts");
         self.hosts += 1;
         let number = self.hosts;
-        let host = Host {
+        let mut host = Host {
             world: self.name.clone(),
             name: format!("{}-{number}", self.name.replacen("byw-", "byh-", 1)),
             number,
+            link: None,
         };
         let (world, name, address) = (&host.world, &host.name, host.address());
         ip(&format!("netns add {name}"))?;
-        ip(&format!("link add v{number} netns {world} type veth peer name eth0 netns {name}"))?;
+        if let Some(impairment) = self.impairment {
+            let ends = [tap(world, &format!("v{number}"))?, tap(name, "eth0")?];
+            let link = Arc::new(ModelLink::join(ends, impairment, self.loss_seed ^ u64::from(number))?);
+            self.links.push(link.clone());
+            host.link = Some(link);
+        } else {
+            ip(&format!("link add v{number} netns {world} type veth peer name eth0 netns {name}"))?;
+        }
         ip(&format!("-n {world} link set v{number} master br0 up"))?;
         ip(&format!("-n {name} addr add {address}/24 dev eth0"))?;
         ip(&format!("-n {name} link set eth0 up"))?;
         ip(&format!("-n {name} link set lo up"))?;
         Ok(host)
+    }
+
+    /// Impairs the links of all hosts, including later ones. They must be model links.
+    pub fn impair_links(&mut self, impairment: Impairment) -> Result<()> {
+        *self.impairment.as_mut().context("the hosts have no model links")? = impairment;
+        self.links.iter().for_each(|link| link.impair(impairment));
+        Ok(())
     }
 }
 
@@ -168,6 +223,16 @@ impl Host {
     pub fn run(&self, program: impl AsRef<std::ffi::OsStr>) -> Run {
         let enter = self.enter();
         Run::new(&enter[0]).args(&enter[1..]).arg(program)
+    }
+
+    /// Does some work in a thread on this host. A socket that it opens stays on the host.
+    pub fn inside<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> Result<T> {
+        inside(&self.name, work)
+    }
+
+    /// Its link, which must be a model link.
+    pub fn link(&self) -> Result<&ModelLink> {
+        self.link.as_deref().with_context(|| format!("{} has no model link", self.label()))
     }
 
     /// The ids of the processes that run on this host.

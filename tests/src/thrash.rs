@@ -11,6 +11,8 @@
 //! 3. every chain gets all its copies back, and `brickyard check --data-too` finds them identical;
 //! 4. every snapshot has the files that were synced before it and a whole database, and has never changed;
 //! 5. every file reaches its class, and a snapshot's checksums survive that too.
+//!
+//! On [model hardware](Hardware) the faults are the same. The deadlines for healing are longer, and a round of fsx is shorter.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
@@ -27,6 +29,7 @@ use rustix::process::Signal;
 
 use crate::classes::Administered;
 use crate::disks::{self, Filler};
+use crate::hardware::Hardware;
 use crate::logs::Log;
 use crate::run::{Run, need};
 use crate::seed::{self, Rng};
@@ -36,10 +39,12 @@ use crate::{HostCluster, Shape, kernel, suites, wait};
 const BRICKS: usize = 6;
 /// Of the namespace, beside the first one.
 const MORE_MEMBERS: usize = 2;
-/// Bytes of one brick's disk.
+/// The size of one brick's disk, unless the hardware has another.
 const DISK_MIB: u64 = 2048;
 /// How long the cluster may take to have all copies again after a fault.
 const HEAL_LIMIT: Duration = Duration::from_secs(180);
+/// How long one command of a program may take. On a hard disk each of its requests waits for the seeks of all programs.
+const COMMAND_LIMIT: Duration = Duration::from_secs(600);
 /// So many faults there are in any case, however slowly this machine heals.
 const LEAST_FAULTS: u64 = 3;
 /// Files the writer remembers; older ones are removed again.
@@ -94,6 +99,8 @@ struct Scene {
     snapshots: Mutex<VecDeque<Snapshot>>,
     snapshots_taken: AtomicU64,
     has_classes: bool,
+    /// The length of a round of fsx.
+    fsx_operations: u64,
     stop: AtomicBool,
     /// A disk is full, or was a moment ago.
     tight: AtomicBool,
@@ -230,7 +237,7 @@ impl Snapshot {
         if root.join("sqlite").exists() {
             // SQLite rolls a transaction back that the snapshot has interrupted.
             let copy = tempfile::tempdir()?;
-            Run::new("cp").arg("-rT").arg(root.join("sqlite")).arg(copy.path()).ok()?;
+            Run::new("cp").arg("-rT").arg(root.join("sqlite")).arg(copy.path()).limit(COMMAND_LIMIT).ok()?;
             sqlite_is_whole(copy.path())?;
         }
         Ok(Snapshot { name, taken_at: Instant::now(), promises: newest, checksums })
@@ -244,6 +251,17 @@ impl Snapshot {
 
 /// Thrashes for so long, with every kind of fault but those `without`.
 pub fn run(duration: Duration, seed: u64, replicas: u32, without: &[String]) -> Result<Report> {
+    run_on(Hardware::default(), duration, seed, replicas, without)
+}
+
+/// Thrashes a cluster on some hardware. The seed also decides which frames its links lose.
+pub fn run_on(
+    hardware: Hardware,
+    duration: Duration,
+    seed: u64,
+    replicas: u32,
+    without: &[String],
+) -> Result<Report> {
     if let Some(unknown) = without.iter().find(|kind| *kind != CLASSES && !KINDS.contains(&kind.as_str())) {
         bail!("there is no fault '{unknown}'; there are: {}, and {CLASSES}", KINDS.join(", "));
     }
@@ -255,12 +273,16 @@ pub fn run(duration: Duration, seed: u64, replicas: u32, without: &[String]) -> 
         ("diff", "diffutils"),
     ])?;
     eprintln!("thrash: seed {seed}, {} s", duration.as_secs());
-    let mut cluster = HostCluster::prepare(Shape { bricks: BRICKS, replicas })?;
+    let disk_mib = hardware.disk_mib.unwrap_or(DISK_MIB);
+    let hardware = Hardware { disk_mib: Some(disk_mib), loss_seed: seed, ..hardware };
+    let mut cluster = HostCluster::prepare_on(Shape { bricks: BRICKS, replicas }, hardware)?;
     for number in 0..MORE_MEMBERS {
         cluster.add_member(number)?;
     }
     for number in 0..BRICKS {
-        disks::give(&cluster, number, DISK_MIB)?;
+        if !hardware.hard_disks {
+            disks::give(&cluster, number, disk_mib)?;
+        }
         cluster.add_brick(number)?;
     }
     cluster.start_mount()?;
@@ -269,6 +291,7 @@ pub fn run(duration: Duration, seed: u64, replicas: u32, without: &[String]) -> 
         snapshots: Mutex::default(),
         snapshots_taken: AtomicU64::new(0),
         has_classes: !without.iter().any(|kind| kind == CLASSES),
+        fsx_operations: if hardware.has_models() { 300 } else { 1_000 },
         stop: AtomicBool::new(false),
         tight: AtomicBool::new(false),
         times_tight: AtomicU64::new(0),
@@ -338,8 +361,14 @@ fn start_programs(
     let promise_dir = dir("promises");
     let (volume, of_snapshots, promises) = (scene.clone(), promises.clone(), promises.clone());
     let mut rng = Rng::new(seed ^ 0x0070_726f_6d69_7365);
+    let fsx_operations = scene.fsx_operations;
+    // The faults wait for the first round.
+    let operations = move |round: u64| if round == 0 { 100 } else { fsx_operations };
     vec![
-        program("fsx", Box::new(move |round| fsx_round(&fsx, round, seed.wrapping_add(round), &mount_log))),
+        program(
+            "fsx",
+            Box::new(move |round| fsx_round(&fsx, operations(round), seed.wrapping_add(round), &mount_log)),
+        ),
         program("fio", Box::new(move |round| fio_round(&fio, seed.wrapping_add(round)))),
         program("tar and diff", Box::new(move |_| tree_round(&source, &tree))),
         program("sqlite", Box::new(move |round| sqlite_round(&sqlite, round))),
@@ -382,13 +411,11 @@ fn end_programs(programs: Vec<Program>, report: &mut Report) -> Result<()> {
 }
 
 /// A cached write that finds no space is reported by the next write, `fsync` or `close`. fsx can read the range before that.
-fn fsx_round(dir: &Path, round: u64, seed: u64, mount_log: &Log) -> Result<()> {
+fn fsx_round(dir: &Path, operations: u64, seed: u64, mount_log: &Log) -> Result<()> {
     if dir.exists() {
         std::fs::remove_dir_all(dir)?;
     }
     std::fs::create_dir_all(dir)?;
-    // The faults wait for the first round.
-    let operations = if round == 0 { 100 } else { 1_000 };
     let Err(error) = suites::fsx(dir, operations, seed) else { return Ok(()) };
     let Some(file) = std::fs::read_dir(dir)?.next() else { return Err(error) };
     let inode = format!("inode={} ", file?.metadata()?.ino());
@@ -415,7 +442,7 @@ fn fio_round(dir: &Path, seed: u64) -> Result<()> {
         "--verify_state_save=0",
     ]);
     let run = run.arg(format!("--directory={}", dir.display())).arg(format!("--randseed={seed}"));
-    run.limit(Duration::from_secs(300)).ok().map(drop)
+    run.limit(COMMAND_LIMIT).ok().map(drop)
 }
 
 fn tree_round(source: &Path, dir: &Path) -> Result<()> {
@@ -425,16 +452,14 @@ fn tree_round(source: &Path, dir: &Path) -> Result<()> {
     std::fs::create_dir_all(dir)?;
     let script = "tar -C \"$1\" -cf - . | tar -C \"$2\" -xf - && sync -f \"$2\" && diff -r \"$1\" \"$2\"";
     let run = Run::bash(script).arg("thrash").arg(source).arg(dir);
-    run.limit(Duration::from_secs(300)).ok().map(drop)
+    run.limit(COMMAND_LIMIT).ok().map(drop)
 }
 
 /// One committed transaction, and a look at all before it.
 fn sqlite_round(dir: &Path, round: u64) -> Result<()> {
     std::fs::create_dir_all(dir)?;
     let database = dir.join("db");
-    let sql = |text: String| {
-        Run::new("sqlite3").arg("-bail").arg(&database).arg(text).limit(Duration::from_secs(200))
-    };
+    let sql = |text: String| Run::new("sqlite3").arg("-bail").arg(&database).arg(text).limit(COMMAND_LIMIT);
     sql("create table if not exists t (n integer primary key, b blob, h text)".to_owned()).ok()?;
     let before: u64 = sql("select count(*) from t".to_owned()).ok()?.text().parse()?;
     let insert = "pragma synchronous=full; begin; \
@@ -456,7 +481,8 @@ fn sqlite_round(dir: &Path, round: u64) -> Result<()> {
 
 fn sqlite_is_whole(dir: &Path) -> Result<()> {
     let database = dir.join("db");
-    let said = Run::new("sqlite3").arg(&database).arg("pragma integrity_check").ok()?.text();
+    let said =
+        Run::new("sqlite3").arg(&database).arg("pragma integrity_check").limit(COMMAND_LIMIT).ok()?.text();
     ensure!(said == "ok", "SQLite finds: {said}");
     Ok(())
 }
@@ -533,12 +559,12 @@ fn fight(
     let mut rng = Rng::new(seed);
     // Faults that hit nothing show nothing.
     for program in programs {
-        wait::until_true(&format!("the first round of {} ends", program.name), HEAL_LIMIT, || {
+        wait::until_true(&format!("the first round of {} ends", program.name), heal_limit(cluster), || {
             Ok(program.rounds.load(Ordering::Relaxed) > 0 || program.thread.is_finished())
         })?;
     }
     if scene.has_classes {
-        report.coded_during_faults[0] = wait::until("a file is coded", HEAL_LIMIT, || {
+        report.coded_during_faults[0] = wait::until("a file is coded", heal_limit(cluster), || {
             Ok(Some(coded_promises(cluster, &scene.dir)?).filter(|count| *count > 0))
         })?;
     }
@@ -570,7 +596,7 @@ fn fight(
         inflict(cluster, scene, kind, brick, &mut rng).with_context(|| format!("{kind}, brick {brick}"))?;
         *report.faults.entry(kind).or_default() += 1;
         let healing = Instant::now();
-        cluster.wait_whole(HEAL_LIMIT).with_context(|| format!("after {kind}, brick {brick}"))?;
+        cluster.wait_whole(heal_limit(cluster)).with_context(|| format!("after {kind}, brick {brick}"))?;
         report.longest_heal = report.longest_heal.max(healing.elapsed());
         scene.tight.store(false, Ordering::Relaxed);
     }
@@ -578,6 +604,11 @@ fn fight(
         report.coded_during_faults[1] = coded_promises(cluster, &scene.dir)?;
     }
     Ok(())
+}
+
+/// The deadline for a repair on the cluster's hardware.
+fn heal_limit(cluster: &HostCluster) -> Duration {
+    cluster.hardware().stretch(HEAL_LIMIT)
 }
 
 /// The number of promises that are erasure-coded.
@@ -720,7 +751,7 @@ fn flip(dir: &Path, rng: &mut Rng) -> Result<()> {
 
 /// Converts every file of the volume. Returns the number of promises that are coded then.
 fn convert_the_rest(cluster: &HostCluster, volume: &Path) -> Result<u64> {
-    cluster.wait_whole(HEAL_LIMIT)?;
+    cluster.wait_whole(heal_limit(cluster))?;
     cluster.json("class apply --cold", Some(volume))?;
     coded_promises(cluster, volume)
 }
@@ -730,7 +761,7 @@ fn aftermath(
     (scene, promises): (&Scene, &Promises),
     report: &mut Report,
 ) -> Result<()> {
-    cluster.wait_whole(HEAL_LIMIT)?;
+    cluster.wait_whole(heal_limit(cluster))?;
     let promises = promised(promises).clone();
     let verify = || {
         promises.iter().try_for_each(Promise::check)?;
@@ -754,7 +785,7 @@ fn aftermath(
         }
     }
     cluster.start_mount()?;
-    cluster.wait_whole(HEAL_LIMIT)?;
+    cluster.wait_whole(heal_limit(cluster))?;
     // A flipped block is put right when it is read: what is not read by the programs, the check reads.
     verify()?;
     let checked = cluster.check_and_repair()?;

@@ -1,35 +1,42 @@
-//! `brickyard-thrash [--minutes N] [--seed S] [--replicas N] [--without FAULT]...`: see [`brickyard_tests::thrash`]. Needs root.
+//! `brickyard-thrash`: see [`brickyard_tests::thrash`]. Needs root.
 
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
+use brickyard_tests::hardware::Hardware;
 use brickyard_tests::{janitor, seed, thrash};
+use clap::Parser;
+
+/// Runs real programs on a cluster of six bricks, injects faults, and verifies all data
+#[derive(Debug, Parser)]
+#[command(name = "brickyard-thrash")]
+struct Options {
+    /// How long faults are injected
+    #[arg(long, value_name = "N", default_value_t = 10.0)]
+    minutes: f64,
+    /// The seed of all random choices [default: BRICKYARD_SEED, or the clock]
+    #[arg(long, value_name = "S")]
+    seed: Option<u64>,
+    /// The number of copies
+    #[arg(long, value_name = "N", default_value_t = 2)]
+    replicas: u32,
+    /// Leave out a kind of fault, or "classes". It may be repeated
+    #[arg(long, value_name = "FAULT")]
+    without: Vec<String>,
+    #[command(flatten)]
+    hardware: Hardware,
+}
 
 fn main() -> ExitCode {
     janitor::main("brickyard-thrash", run)
 }
 
 fn run() -> Result<()> {
-    let mut minutes = 10.0;
-    let mut replicas = 2;
-    let mut chosen = None;
-    let mut without = Vec::new();
-    let mut args = std::env::args().skip(1);
-    while let Some(arg) = args.next() {
-        let mut value = || args.next().with_context(|| format!("{arg} wants a value"));
-        match arg.as_str() {
-            "--without" => without.push(value()?),
-            "--minutes" => minutes = value()?.parse::<f64>().context("--minutes")?,
-            "--replicas" => replicas = value()?.parse().context("--replicas")?,
-            "--seed" => chosen = Some(value()?.parse::<u64>().context("--seed")?),
-            _ => {
-                bail!("usage: brickyard-thrash [--minutes N] [--seed S] [--replicas N] [--without FAULT]...")
-            }
-        }
-    }
-    let seed = chosen.map_or_else(seed::of_this_run, Ok)?;
-    let report = thrash::run(Duration::from_secs_f64(minutes * 60.0), seed, replicas, &without)?;
+    let Options { minutes, seed, replicas, without, hardware } = Options::parse();
+    let duration = Duration::try_from_secs_f64(minutes * 60.0).context("--minutes")?;
+    let seed = seed.map_or_else(seed::of_this_run, Ok)?;
+    let report = thrash::run_on(hardware, duration, seed, replicas, &without)?;
     println!("thrash: nothing was lost or wrong in {minutes} minutes; seed {seed}");
     for (kind, count) in &report.faults {
         println!("  {count:>5} x {kind}");

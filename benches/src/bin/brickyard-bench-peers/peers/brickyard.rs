@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use brickyard_tests::cluster::binary;
+use brickyard_tests::hardware::Hardware;
 use brickyard_tests::hosts::Process;
 use brickyard_tests::{HostCluster, Run, Shape, metrics, wait};
 
@@ -24,12 +25,13 @@ pub struct Brickyard {
 
 impl Brickyard {
     /// Starts the servers and the mounts.
-    pub fn start() -> Result<Brickyard> {
+    pub fn start(hardware: Hardware) -> Result<Brickyard> {
         let extra_options = match std::env::var("BRICKYARD_MOUNT_OPTIONS") {
             Err(VarError::NotPresent) => None,
             value => Some(value.context("BRICKYARD_MOUNT_OPTIONS")?).filter(|options| !options.is_empty()),
         };
-        let mut cluster = HostCluster::prepare(Shape { bricks: DISK_HOSTS, replicas: REPLICAS })?;
+        let mut cluster =
+            HostCluster::prepare_on(Shape { bricks: DISK_HOSTS, replicas: REPLICAS }, hardware)?;
         (1..NAMESPACE_SERVERS).try_for_each(|number| cluster.add_member(number))?;
         (0..DISK_HOSTS).try_for_each(|number| cluster.add_brick(number))?;
         cluster.wait_whole(READY_LIMIT)?;

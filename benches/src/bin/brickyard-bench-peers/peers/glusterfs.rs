@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
+use brickyard_tests::hardware::Hardware;
 use brickyard_tests::hosts::Process;
 use brickyard_tests::run::need;
 use brickyard_tests::{Run, wait};
@@ -19,12 +20,12 @@ pub struct GlusterFs(PeerCluster);
 
 impl GlusterFs {
     /// Starts the servers and the mounts.
-    pub fn start() -> Result<GlusterFs> {
+    pub fn start(hardware: Hardware) -> Result<GlusterFs> {
         need(&[("glusterd", "glusterfs-server"), ("glusterfs", "glusterfs-client")])?;
-        let mut cluster = PeerCluster::new()?;
+        let mut cluster = PeerCluster::new(hardware)?;
         let mut servers = Vec::new();
         for number in 0..DISK_HOSTS {
-            let server = cluster.add_host(&format!("server{number}"), PRIVATE_DIRS)?;
+            let server = cluster.add_disk_host(&format!("server{number}"), PRIVATE_DIRS)?;
             cluster.start_server(&server, "glusterd", vec!["--no-daemon".into()], GLUSTERD_PORT)?;
             servers.push(server);
         }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use anyhow::Result;
 use brickyard_tests::Run;
 use brickyard_tests::cluster::Workshop;
+use brickyard_tests::hardware::{Hardware, ModelDisk};
 use brickyard_tests::hosts::Process;
 
 use super::system::{CLIENTS, System};
@@ -12,14 +13,17 @@ use super::system::{CLIENTS, System};
 /// The directory. Dropping it removes its data.
 pub struct LocalDisk {
     dir: PathBuf,
+    _disk: Option<ModelDisk>,
     _workshop: Workshop,
 }
 
 impl LocalDisk {
     /// Creates the directory.
-    pub fn start() -> Result<LocalDisk> {
+    pub fn start(hardware: Hardware) -> Result<LocalDisk> {
         let workshop = Workshop::new()?;
-        Ok(LocalDisk { dir: workshop.dir("local")?, _workshop: workshop })
+        let dir = workshop.dir("local")?;
+        let disk = hardware.mount_data_disk(&dir)?;
+        Ok(LocalDisk { dir, _disk: disk, _workshop: workshop })
     }
 }
 

@@ -62,8 +62,9 @@ pub fn run(options: &Options) -> Result<()> {
     if options.hold {
         return hold(options);
     }
-    let mut results = Results::open(options.results.as_deref(), options.scale())?;
+    let mut results = Results::open(options.results.as_deref(), options.scale(), options.hardware)?;
     if options.write {
+        ensure!(!options.hardware.has_models(), "--write is for figures without model hardware");
         report::check_markers(&options.docs)?;
     }
     if !options.report_only {
@@ -80,7 +81,7 @@ pub fn run(options: &Options) -> Result<()> {
 
 /// Starts one system, runs the selected groups on it, and stops it.
 fn measure(kind: Kind, options: &Options, results: &mut Results) -> Result<()> {
-    let mut system = kind.start()?;
+    let mut system = kind.start(options.hardware)?;
     let version = system.version()?;
     println!("\n{} {version}", kind.name());
     // The local disk has no host that could be partitioned.
@@ -122,8 +123,8 @@ fn with_deadline(group: Group, work: impl FnOnce() -> Result<()>) -> Result<()> 
 /// Keeps one system running until standard input ends.
 fn hold(options: &Options) -> Result<()> {
     let system = match options.systems[..] {
-        [] => Kind::Brickyard.start()?,
-        [kind] => kind.start()?,
+        [] => Kind::Brickyard.start(options.hardware)?,
+        [kind] => kind.start(options.hardware)?,
         _ => bail!("--hold starts one system, but --systems names several"),
     };
     if options.unlimited {

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use brickyard_tests::hardware::Hardware;
 use brickyard_tests::hosts::Process;
 use brickyard_tests::run::need;
 use brickyard_tests::{Run, wait};
@@ -27,13 +28,13 @@ pub struct MooseFs(PeerCluster);
 
 impl MooseFs {
     /// Starts the servers and the mounts.
-    pub fn start() -> Result<MooseFs> {
+    pub fn start(hardware: Hardware) -> Result<MooseFs> {
         need(&[
             ("mfsmaster", "moosefs-master"),
             ("mfschunkserver", "moosefs-chunkserver"),
             ("mfsmount", "moosefs-client"),
         ])?;
-        let mut cluster = PeerCluster::new()?;
+        let mut cluster = PeerCluster::new(hardware)?;
         let master = start_master(&mut cluster)?;
         (0..DISK_HOSTS).try_for_each(|number| start_chunkserver(&mut cluster, number, master))?;
         for _ in 0..CLIENTS {
@@ -55,7 +56,7 @@ impl MooseFs {
         client.run("mfssetgoal").arg(REPLICAS.to_string()).arg(&self.mountpoints()[0]).ok().map(drop)
     }
 
-    /// All chunkservers use the same disk, so the filesystem's size shows how many have registered.
+    /// All chunkservers have disks of one size, so the filesystem's size shows how many have registered.
     fn wait_for_chunkservers(&self) -> Result<()> {
         let size = |path: &Path| -> Result<f64> {
             let status = rustix::fs::statvfs(path)?;
@@ -64,7 +65,7 @@ impl MooseFs {
             Ok(blocks as f64 * status.f_frsize as f64)
         };
         let mountpoint = &self.mountpoints()[0];
-        let disk = size(mountpoint.parent().context("the mount point has no parent")?)?;
+        let disk = size(&mountpoint.with_file_name("chunkserver0"))?;
         wait::until_true("the registration of all chunkservers", READY_LIMIT, || {
             Ok((size(mountpoint)? / disk).round() >= DISK_HOSTS as f64)
         })
@@ -72,7 +73,7 @@ impl MooseFs {
 }
 
 fn start_master(cluster: &mut PeerCluster) -> Result<IpAddr> {
-    let master = cluster.add_host("master", PRIVATE_DIRS)?;
+    let master = cluster.add_metadata_host("master", PRIVATE_DIRS)?;
     let (exports, topology) = (master.dir.join("mfsexports.cfg"), master.dir.join("mfstopology.cfg"));
     fs::write(&exports, EXPORTS)?;
     fs::write(&topology, "")?;
@@ -84,7 +85,7 @@ fn start_master(cluster: &mut PeerCluster) -> Result<IpAddr> {
 }
 
 fn start_chunkserver(cluster: &mut PeerCluster, number: usize, master: IpAddr) -> Result<()> {
-    let server = cluster.add_host(&format!("chunkserver{number}"), PRIVATE_DIRS)?;
+    let server = cluster.add_disk_host(&format!("chunkserver{number}"), PRIVATE_DIRS)?;
     let (disk, disk_list) = (server.dir.join("chunks"), server.dir.join("mfshdd.cfg"));
     fs::create_dir(&disk)?;
     fs::write(&disk_list, format!("{}\n", disk.display()))?;

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use brickyard_tests::hardware::Hardware;
 use clap::{Parser, ValueEnum};
 
 use super::scale::Scale;
@@ -44,6 +45,8 @@ pub struct Options {
     /// With --hold: do not limit the links
     #[arg(long, requires = "hold")]
     pub unlimited: bool,
+    #[command(flatten)]
+    pub hardware: Hardware,
 }
 
 /// A set of workloads that share their preparation. The groups run in this order.

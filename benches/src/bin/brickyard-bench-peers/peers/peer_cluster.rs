@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use brickyard_tests::cluster::{Workshop, mounts_below, unmount_below};
+use brickyard_tests::hardware::{Hardware, ModelDisk};
 use brickyard_tests::hosts::Process;
 use brickyard_tests::netns::{Host, World};
 use brickyard_tests::{Run, wait};
@@ -58,6 +59,8 @@ pub struct PeerCluster {
     /// The servers, in the order of their start.
     pub servers: Vec<Process>,
     clients: Vec<Client>,
+    hardware: Hardware,
+    disks: Vec<ModelDisk>,
     world: World,
     workshop: Workshop,
 }
@@ -70,13 +73,39 @@ struct Client {
 
 impl PeerCluster {
     /// A network without hosts.
-    pub fn new() -> Result<PeerCluster> {
-        let (world, workshop) = (World::new()?, Workshop::new()?);
-        Ok(PeerCluster { servers: Vec::new(), clients: Vec::new(), world, workshop })
+    pub fn new(hardware: Hardware) -> Result<PeerCluster> {
+        let world = World::on(hardware)?;
+        let workshop = Workshop::new()?;
+        Ok(PeerCluster {
+            servers: Vec::new(),
+            clients: Vec::new(),
+            hardware,
+            disks: Vec::new(),
+            world,
+            workshop,
+        })
+    }
+
+    /// Adds a host for file data. Its directory is on a disk like a brick's.
+    pub fn add_disk_host(&mut self, name: &str, private_dirs: &'static [&'static str]) -> Result<ServerHost> {
+        let host = self.add_host(name, private_dirs)?;
+        self.disks.extend(self.hardware.mount_data_disk(&host.dir)?);
+        Ok(host)
+    }
+
+    /// Adds a host for metadata. Its directory is on a disk like a namespace server's.
+    pub fn add_metadata_host(
+        &mut self,
+        name: &str,
+        private_dirs: &'static [&'static str],
+    ) -> Result<ServerHost> {
+        let host = self.add_host(name, private_dirs)?;
+        self.disks.extend(self.hardware.mount_namespace_disk(&host.dir)?);
+        Ok(host)
     }
 
     /// Adds a host on which each of `private_dirs` is an empty directory.
-    pub fn add_host(&mut self, name: &str, private_dirs: &'static [&'static str]) -> Result<ServerHost> {
+    fn add_host(&mut self, name: &str, private_dirs: &'static [&'static str]) -> Result<ServerHost> {
         let (host, dir) = (self.world.host()?, self.workshop.dir(name)?);
         Ok(ServerHost { host, dir, name: name.to_owned(), private_dirs })
     }
@@ -140,6 +169,7 @@ impl PeerCluster {
 impl Drop for PeerCluster {
     fn drop(&mut self) {
         let hosts: Vec<Host> = self.processes().iter().map(|process| process.host().clone()).collect();
+        self.disks.clear();
         unmount_below(self.workshop.path());
         self.clients.clear();
         self.servers.clear();

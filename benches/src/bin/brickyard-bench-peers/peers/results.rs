@@ -5,6 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use brickyard_tests::hardware::Hardware;
 use serde::{Deserialize, Serialize};
 
 use super::counters::Cost;
@@ -47,8 +48,12 @@ impl Results {
     }
 
     /// Reads the file if it exists. Fails if its figures are not comparable with those of this run.
-    pub fn open(path: Option<&Path>, scale: Scale) -> Result<Results> {
-        let empty = Results::new(describe_machine()?, scale);
+    pub fn open(path: Option<&Path>, scale: Scale, hardware: Hardware) -> Result<Results> {
+        let mut machine = describe_machine()?;
+        if hardware.has_models() {
+            machine = format!("{machine}, {hardware:?}");
+        }
+        let empty = Results::new(machine, scale);
         let Some(path) = path.filter(|path| path.exists()) else { return Ok(empty) };
         let read = || -> Result<Results> {
             let stored: Results = serde_json::from_slice(&fs::read(path)?)?;

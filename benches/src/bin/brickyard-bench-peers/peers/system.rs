@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::Result;
+use brickyard_tests::hardware::Hardware;
 use brickyard_tests::hosts::Process;
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
@@ -48,12 +49,12 @@ impl Kind {
     }
 
     /// Starts an empty, mounted cluster with links of 1 Gbit/s.
-    pub fn start(self) -> Result<Box<dyn System>> {
+    pub fn start(self, hardware: Hardware) -> Result<Box<dyn System>> {
         let system: Box<dyn System> = match self {
-            Kind::Brickyard => Box::new(Brickyard::start()?),
-            Kind::MooseFs => Box::new(MooseFs::start()?),
-            Kind::GlusterFs => Box::new(GlusterFs::start()?),
-            Kind::Local => Box::new(LocalDisk::start()?),
+            Kind::Brickyard => Box::new(Brickyard::start(hardware)?),
+            Kind::MooseFs => Box::new(MooseFs::start(hardware)?),
+            Kind::GlusterFs => Box::new(GlusterFs::start(hardware)?),
+            Kind::Local => Box::new(LocalDisk::start(hardware)?),
         };
         system.set_links(Links::Gigabit)?;
         Ok(system)
