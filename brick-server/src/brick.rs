@@ -12,18 +12,18 @@ use wire::map::ClusterMap;
 use wire::meta::{BrickRegistration, BrickReport};
 use wire::net::{BoxFuture, Endpoint, Net, Role};
 use wire::status::Status;
-use wire::version::Added;
+use wire::version::{Added, DISK_HEALTH};
 
 use crate::cluster::grants::Admission;
 use crate::cluster::rules;
 use crate::cluster::{Cluster, grants, heartbeat, holdings, probe, relay, roles, saved_map};
 use crate::config::{Config, REFUSED_FOR, SILENT_FOR};
 use crate::disk::Disk;
-use crate::disk::pool::PoolError;
+use crate::disk::gauges::{self, Gauges, Reading};
 use crate::metrics::Metrics;
 use crate::mutex::lock;
 use crate::read::{Reads, data, list, stale, version_query};
-use crate::repair::{Repair, blocks, drain, handoff, paths, recheck, scrub};
+use crate::repair::{Repair, blocks, defragment, drain, handoff, paths, recheck, scrub};
 use crate::resync::dirty_ranges::DirtyRangeLog;
 use crate::resync::{
     Needs, Resync, differences, digests, dirty_range_saver, heal, patch, peering, reconcile, removal, syncing,
@@ -59,8 +59,7 @@ pub struct Brick {
     reads: Arc<Reads>,
     resync: Arc<Resync>,
     truncations: Truncations,
-    /// The last report, which is repeated while the disk hangs.
-    last_report: Mutex<BrickReport>,
+    gauges: Arc<Gauges>,
 }
 
 impl Brick {
@@ -91,8 +90,8 @@ impl Brick {
         let writes = Arc::new(Writes::new(needs(), resync.clone(), replies, config.cut_through_bytes));
         let truncations =
             Truncations::new(disk.clone(), cluster.clone(), repair.clone(), resync.clone(), metrics.clone());
-        let last_report = Mutex::default();
-        Brick { config, metrics, disk, cluster, writes, repair, reads, resync, truncations, last_report }
+        let gauges = Arc::new(Gauges::new(disk.clone()));
+        Brick { config, metrics, disk, cluster, writes, repair, reads, resync, truncations, gauges }
     }
 
     /// The background loops. Each runs until `stop`.
@@ -105,6 +104,8 @@ impl Brick {
             Box::pin(saved_map::run(cluster.clone(), stop.clone())),
             Box::pin(drain::run(repair.clone(), stop.clone())),
             Box::pin(scrub::run(repair.clone(), stop.clone())),
+            Box::pin(defragment::run(repair.clone(), stop.clone())),
+            Box::pin(gauges::probe_while_slow(self.gauges.clone(), stop.clone())),
             Box::pin(recheck::run(repair.clone(), stop.clone())),
             Box::pin(paths::run(repair.clone(), stop.clone())),
             Box::pin(version_query::run(reads.clone(), stop.clone())),
@@ -127,6 +128,10 @@ impl Brick {
         use BrickRequest as R;
         let Brick { disk, cluster, repair, reads, resync, writes, truncations, .. } = self;
         let map = call.map;
+        // Forwards and commits pass, because they complete work that was admitted.
+        if matches!(call.request, R::Write { .. } | R::Read { .. } | R::ReadLayers(_)) {
+            disk.admit_new_work(|| cluster.map().version())?;
+        }
         let reply = match call.request {
             R::Write { chain, key, writer, answered_below, change, below, follows } => {
                 let request = head::Request {
@@ -237,19 +242,27 @@ impl Brick {
 
     /// The brick's state. Blocks on the disk.
     pub fn report(&self) -> BrickReport {
-        let usage = self.disk.store.usage();
+        self.gauges.measure_space();
+        self.last_report()
+    }
+
+    /// The brick's state, with the free space of the last measurement. It does not block.
+    fn last_report(&self) -> BrickReport {
+        let Reading { usage, service_time, threads_stuck_for } = self.gauges.read();
+        let is_hung = threads_stuck_for >= SILENT_FOR;
+        let failed = self.disk.store.failure().or_else(|| is_hung.then(|| silent(threads_stuck_for)));
         let scrub = self.repair.scrubber.report();
         let sync = self.resync.progress.report();
-        let report = BrickReport {
+        let mut report = BrickReport {
             total_bytes: usage.used_bytes + usage.free_bytes,
             free_bytes: usage.free_bytes,
             disk_bytes: usage.disk_bytes,
-            disk_stall_ms: ms(self.disk.store.stalled_for()),
+            disk_stall_ms: ms(self.disk.store.stalled_for().max(threads_stuck_for)),
             chunks: usage.chunks,
             corrupt_blocks: self.metrics.corrupt_blocks.get(),
             repaired_blocks: self.metrics.repaired_blocks.get(),
             lost_blocks: self.repair.lost_blocks(),
-            failed: self.disk.store.failure().or_else(|| self.commit_obstacle()),
+            failed: failed.or_else(|| self.commit_obstacle()),
             fence_after_ms: ms(self.cluster.fence.after),
             sync_total_bytes: sync.total_bytes,
             sync_done_bytes: sync.done_bytes,
@@ -258,8 +271,12 @@ impl Brick {
             scrub_total_bytes: if scrub.running { scrub.total_bytes } else { 0 },
             scrub_rounds: scrub.rounds,
             records: self.disk.store.records(),
+            ..BrickReport::default()
         };
-        *lock(&self.last_report) = report.clone();
+        if self.cluster.map().version() >= DISK_HEALTH {
+            *report.service_time_us = u32::try_from(service_time.as_micros()).unwrap_or(u32::MAX);
+            *report.late_scrub_s = scrub::age_if_late(&self.repair).as_secs();
+        }
         report
     }
 
@@ -275,37 +292,13 @@ impl Brick {
             None
         }
     }
-
-    /// Waits until the disk has hung for [`SILENT_FOR`], but at least for one heartbeat. Returns the report for that case.
-    async fn report_when_hung(&self) -> BrickReport {
-        loop {
-            tokio::time::sleep(self.config.heartbeat).await;
-            let silence = self.disk.store.stalled_for();
-            if silence >= SILENT_FOR {
-                let last = lock(&self.last_report).clone();
-                return BrickReport { failed: Some(silent(silence)), disk_stall_ms: ms(silence), ..last };
-            }
-        }
-    }
 }
 
 impl heartbeat::Service for Brick {
-    fn status(self: Arc<Self>) -> BoxFuture<'static, Result<BrickReport, PoolError>> {
+    fn status(self: Arc<Self>) -> BoxFuture<'static, BrickReport> {
         Box::pin(async move {
-            let brick = self.clone();
-            let report = self.disk.pool.run(move || {
-                if brick.disk.store.failure().is_none()
-                    && let Some(trouble) = brick.disk.directory_trouble()
-                {
-                    brick.disk.store.fail(trouble);
-                }
-                brick.report()
-            });
-            tokio::select! {
-                biased;
-                report = report => report,
-                report = self.report_when_hung() => Ok(report),
-            }
+            self.gauges.refresh().await;
+            self.last_report()
         })
     }
 

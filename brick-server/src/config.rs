@@ -51,11 +51,13 @@ pub struct Config {
     pub copy_bytes_per_second: u64,
     /// Every block is read against its checksum once in this time. Default 7 days.
     pub scrub_period: Duration,
-    /// The scrubber reads at most so many bytes a second. Default 20 MB/s.
+    /// The scrubber reads at most so many bytes a second. Default 50 MiB/s, which covers 30 TB in a week.
     pub scrub_bytes_per_second: u64,
+    /// A fragmented chunk is rewritten when it has not changed for this long. Default 1 day.
+    pub defragment_after: Duration,
     /// How often the brick fetches the paths of new files for `salvage`. Default 10 s.
     pub names_pause: Duration,
-    /// How often it fetches all paths. Default 1 day.
+    /// The pause between two rounds in which it fetches all paths. Default 1 day.
     pub names_period: Duration,
     /// Numbers the store works by.
     pub limits: Limits,
@@ -93,7 +95,8 @@ impl Config {
             cut_through_bytes: CUT_THROUGH_BYTES,
             copy_bytes_per_second: 64 << 20,
             scrub_period: Duration::from_secs(7 * 24 * 3600),
-            scrub_bytes_per_second: 20_000_000,
+            scrub_bytes_per_second: 50 << 20,
+            defragment_after: Duration::from_secs(24 * 3600),
             names_pause: Duration::from_secs(10),
             names_period: Duration::from_secs(24 * 3600),
             limits: Limits::default(),
@@ -126,6 +129,8 @@ pub const SILENT_FOR: Duration = Duration::from_secs(8);
 pub const REGISTER_DEADLINE: Duration = Duration::from_secs(11);
 /// The longest wait for a chunk lock.
 pub const LOCK_DEADLINE: Duration = Duration::from_secs(15);
+/// A brick rejects the reads and writes of clients while a job would wait this long for a thread.
+pub const OVERLOADED_AFTER: Duration = Duration::from_secs(2);
 /// Jobs that wait for a thread of a brick; more are refused as busy.
 pub const POOL_JOBS: usize = 8192;
 /// The most divergent chunks that a brick tracks. Beyond that it peers again.

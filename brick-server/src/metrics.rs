@@ -88,6 +88,8 @@ counters! {
     trimmed_chunks,
     /// Bytes read by the scrubber.
     scrubbed_bytes,
+    /// Bytes of fragmented chunks that were moved together.
+    defragmented_bytes,
     /// Calls answered with "busy".
     busy,
 }

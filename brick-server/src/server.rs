@@ -131,7 +131,7 @@ impl TypedHandler<BrickProtocol> for Server {
                     (Ok(reply), payload)
                 }
                 Err(status) => {
-                    if status == Status::Busy {
+                    if matches!(status, Status::Busy | Status::Overloaded(_)) {
                         brick.metrics.busy.add(1);
                     }
                     (Err(status), Bytes::new())

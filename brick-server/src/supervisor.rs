@@ -98,7 +98,7 @@ impl Opened {
     }
 }
 
-/// Takes a brick's directory and opens the store in it. Waits for the disk and reads the whole index.
+/// Takes a brick's directory and opens the store in it. Waits for the disk, and reads the whole index after a crash.
 ///
 /// # Errors
 /// [`Error::Dir`]; nothing was changed.

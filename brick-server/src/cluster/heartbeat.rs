@@ -1,12 +1,14 @@
 //! The heartbeat loop. It registers the brick, reports its state, renews the [fence](super::fence) and fetches new
 //! maps. It also runs the commands that the namespace piggybacks on its replies.
+//!
+//! 1. No step delays the next heartbeat for the disk. A brick with a long queue is alive, and one whose disk hangs says so.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use wire::brick::{BrickReply, BrickRequest};
 use wire::id::MapEpoch;
 use wire::map::ReplicaState;
@@ -15,12 +17,12 @@ use wire::net::{BoxFuture, CallError};
 use wire::status::Status;
 
 use super::Cluster;
-use crate::disk::pool::PoolError;
+use crate::disk::Cost;
 
 /// What the heartbeat needs from the rest of the brick.
 pub trait Service: Send + Sync + 'static {
-    /// The brick's state for the next heartbeat. It hangs while the disk hangs, so that the namespace notices.
-    fn status(self: Arc<Self>) -> BoxFuture<'static, Result<BrickReport, PoolError>>;
+    /// The brick's state for the next heartbeat.
+    fn status(self: Arc<Self>) -> BoxFuture<'static, BrickReport>;
 
     /// Executes a command that came in a heartbeat reply, as if the namespace had sent it as a request.
     fn execute(
@@ -175,15 +177,16 @@ async fn register(cluster: &Arc<Cluster>) -> Result<(), CallError> {
         ClusterReply::Map(map) => {
             cluster.install(map).await;
             cluster.fence.renew(sent);
+            let id = cluster.id;
             let disk = cluster.disk.clone();
-            match cluster.disk.pool.run(move || disk.record_admission()).await {
-                Ok(Ok(())) => {}
-                Ok(Err(error)) => {
-                    tracing::warn!(brick = %cluster.id, %error, "could not record the admission")
+            let recording = cluster.disk.pool.run_as(Cost::Urgent, move || {
+                if let Err(error) = disk.record_admission() {
+                    tracing::warn!(brick = %id, %error, "could not record the admission");
                 }
-                Err(error) => {
-                    tracing::debug!(brick = %cluster.id, ?error, "too busy to record the admission")
-                }
+            });
+            // The job runs on after the timeout.
+            if let Ok(Err(error)) = timeout(cluster.heartbeat, recording).await {
+                tracing::debug!(brick = %id, ?error, "could not record the admission");
             }
             Ok(())
         }
@@ -211,7 +214,7 @@ async fn beat(
     service: &Arc<dyn Service>,
     commands: &mut JoinSet<()>,
 ) -> Result<Beaten, CallError> {
-    let report = service.clone().status().await.map_err(|_| CallError::Status(Status::Busy))?;
+    let report = service.clone().status().await;
     if report.failed.is_some() {
         // The other replicas take over when the namespace gets this report, which is before its reply arrives.
         cluster.fence.close();
@@ -238,8 +241,13 @@ async fn beat(
         commands.spawn(run_command(cluster.clone(), service.clone(), map, number, call));
     }
     // The brick must have the current map before it may serve.
-    if cluster.need_map(map).await.is_ok() {
-        cluster.fence.renew(sent);
+    let fetching = cluster.clone();
+    let mut fetched = Box::pin(async move { fetching.need_map(map).await.is_ok() });
+    match timeout(cluster.heartbeat, &mut fetched).await {
+        Ok(true) => cluster.fence.renew(sent),
+        Ok(false) => {}
+        // A new map waits for running disk jobs. The first heartbeat after that renews the fence.
+        Err(_) => _ = commands.spawn(async move { _ = fetched.await }),
     }
     let map = cluster.map();
     let leaves = map.chains_of(cluster.id).any(|c| c.state_of(cluster.id) == Some(ReplicaState::Leaving));

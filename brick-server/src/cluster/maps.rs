@@ -12,6 +12,7 @@ use wire::brick::ChainRef;
 use wire::fingerprint::MapFingerprint;
 use wire::id::{BrickId, ChainId, ClusterId, MapEpoch};
 use wire::map::{Chain, ClusterMap};
+use wire::rate_limit::BackgroundLimit;
 
 use super::rules::{self, LocalReplicas};
 
@@ -35,6 +36,8 @@ pub(crate) struct Maps {
     pub(crate) changed: Notify,
     /// Notified when peering or resync may have new work.
     pub(crate) wake: Notify,
+    /// The map's limit on background work. All such work of the brick shares it.
+    pub(crate) background: BackgroundLimit,
 }
 
 impl Maps {
@@ -49,6 +52,7 @@ impl Maps {
             epoch: watch::Sender::new(MapEpoch(0)),
             changed: Notify::new(),
             wake: Notify::new(),
+            background: BackgroundLimit::default(),
         }
     }
 
@@ -122,6 +126,7 @@ impl Maps {
             return;
         }
         let epoch = map.epoch;
+        self.background.set(*map.background);
         view.states = rules::next_states(&view.states, &map, self.brick);
         view.mark = Some(MapFingerprint::of(&map));
         view.map = Arc::new(map);

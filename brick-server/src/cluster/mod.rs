@@ -30,6 +30,7 @@ use wire::id::{BootId, BrickId, ClusterId, MapEpoch, SessionId};
 use wire::map::{Chain, ClusterMap, ReplicaState};
 use wire::meta::{BrickRegistration, ClusterRequest, SeenMap};
 use wire::net::{CallError, Identity, Net, NetError};
+use wire::rate_limit::RateLimit;
 use wire::status::{FsError, Status};
 
 use crate::config::{Config, PEER_DEADLINE, PEER_PATIENCE, SUSPECT_AGAIN, SYNCING_DEADLINE};
@@ -161,6 +162,12 @@ impl Cluster {
     fn newest_fingerprint(&self) -> Option<SeenMap> {
         let map = self.newest_map()?;
         Some(SeenMap { epoch: map.epoch, fingerprint: MapFingerprint::of(&map) })
+    }
+
+    /// Counts bytes of background work, and waits for its own limit and for the administrator's. The caller must hold no lock.
+    pub async fn pace(&self, own: &RateLimit, bytes: u64) {
+        own.passed(bytes).await;
+        self.maps.background.passed(bytes).await;
     }
 
     /// Installs a map if it is valid and newer.

@@ -2,6 +2,7 @@
 //! locks. This module knows nothing of the cluster.
 
 pub mod commit;
+pub mod gauges;
 pub mod locks;
 pub mod pool;
 mod reads;
@@ -22,7 +23,7 @@ use wire::map::ClusterMap;
 use wire::status::Status;
 use wire::version::Added;
 
-use crate::config::{LIST_MAX, LOCK_DEADLINE};
+use crate::config::{LIST_MAX, LOCK_DEADLINE, OVERLOADED_AFTER};
 use crate::error::status_of;
 use crate::mutex::lock;
 use commit::Committer;
@@ -80,6 +81,18 @@ impl Disk {
         job: impl FnOnce(&dyn ChunkStore) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<Result<T, StoreError>, Status> {
         self.try_run_as(Cost::Small, job).await
+    }
+
+    /// Rejects a new read or write while its jobs would wait too long. A disk that hangs is not overloaded, and its
+    /// clients must give up in the end.
+    pub fn admit_new_work(&self, cluster_version: impl FnOnce() -> u16) -> Result<(), Status> {
+        if self.pool.backlog().wait < OVERLOADED_AFTER {
+            Ok(())
+        } else if self.store.stalled_for() < OVERLOADED_AFTER {
+            Err(Status::overloaded(cluster_version()))
+        } else {
+            Err(Status::Busy)
+        }
     }
 
     /// The cost of the next step of a change with a payload of `len` bytes, unless that step transfers the payload.

@@ -4,11 +4,14 @@
 //! more than a typical job (12 to 70 µs).
 //!
 //! 1. Bulk jobs never occupy all threads (`a_small_job_passes_bulk_jobs`).
+//! 2. The pool knows how long a new job would wait, so that the brick can reject new work in time
+//!    (`wait_follows_the_queue_and_the_time_of_jobs`).
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 
@@ -21,15 +24,36 @@ type Job = Box<dyn FnOnce() + Send>;
 pub enum Cost {
     /// It does not block, so the caller's own thread runs it.
     Memory,
+    /// It may wait for the disk, and a heartbeat waits for it. It passes all other jobs.
+    Urgent,
     /// It may wait for the disk.
     Small,
     /// It transfers at least [`wire::net::BULK_BYTES`].
     Bulk,
 }
 
+struct Waiting {
+    cost: Cost,
+    since: Instant,
+    job: Job,
+}
+
+/// The state of a pool's queue.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Backlog {
+    /// How long the oldest job has waited, or how long the queued jobs will take if that is longer.
+    pub wait: Duration,
+    /// The jobs that have ended so far.
+    pub completed: u64,
+}
+
 #[derive(Default)]
 struct Queue {
-    jobs: VecDeque<(Cost, Job)>,
+    jobs: VecDeque<Waiting>,
+    threads: u32,
+    /// The moving average of the time that a job takes.
+    job_time: Duration,
+    completed: u64,
     /// How many more threads may run bulk jobs.
     bulk_threads: usize,
     closed: bool,
@@ -37,9 +61,22 @@ struct Queue {
 
 impl Queue {
     /// Takes the oldest job that may start.
-    fn next(&mut self) -> Option<(Cost, Job)> {
-        let at = self.jobs.iter().position(|(cost, _)| *cost != Cost::Bulk || self.bulk_threads > 0)?;
-        self.jobs.remove(at).inspect(|(cost, _)| self.bulk_threads -= usize::from(*cost == Cost::Bulk))
+    fn next(&mut self) -> Option<Waiting> {
+        let at = self.jobs.iter().position(|job| job.cost != Cost::Bulk || self.bulk_threads > 0)?;
+        self.jobs.remove(at).inspect(|job| self.bulk_threads -= usize::from(job.cost == Cost::Bulk))
+    }
+
+    fn record_end(&mut self, cost: Cost, took: Duration) {
+        self.bulk_threads += usize::from(cost == Cost::Bulk);
+        self.job_time = (15 * self.job_time + took) / 16;
+        self.completed += 1;
+    }
+
+    fn backlog(&self) -> Backlog {
+        // An urgent job at the front can be younger than the one behind it.
+        let waited = self.jobs.iter().take(2).map(|job| job.since.elapsed()).max().unwrap_or_default();
+        let work = self.job_time.saturating_mul(u32::try_from(self.jobs.len()).unwrap_or(u32::MAX));
+        Backlog { wait: waited.max(work / self.threads.max(1)), completed: self.completed }
     }
 }
 
@@ -80,7 +117,7 @@ impl Pool {
         let shared = Arc::new(Shared::default());
         let mut handles = Vec::new();
         let threads = threads.clamp(1, 64);
-        shared.lock().bulk_threads = threads;
+        *shared.lock() = Queue { bulk_threads: threads, threads: threads as u32 + 1, ..Queue::default() };
         for number in 0..=threads {
             let shared = shared.clone();
             let builder = std::thread::Builder::new().name(format!("{name}-{number}")).stack_size(1 << 20);
@@ -142,17 +179,27 @@ impl Pool {
         }
         {
             let mut queue = self.shared.lock();
-            if queue.closed || queue.jobs.len() >= self.most {
+            if queue.closed || (queue.jobs.len() >= self.most && cost != Cost::Urgent) {
                 return Err(PoolError::Full);
             }
             let job = move || {
                 // The caller may be gone.
                 let _ = give.send(job());
             };
-            queue.jobs.push_back((cost, Box::new(job)));
+            let waiting = Waiting { cost, since: Instant::now(), job: Box::new(job) };
+            if cost == Cost::Urgent {
+                queue.jobs.push_front(waiting);
+            } else {
+                queue.jobs.push_back(waiting);
+            }
         }
         self.shared.wake.notify_one();
         take.await.map_err(|_| PoolError::Panicked)
+    }
+
+    /// The state of the queue.
+    pub fn backlog(&self) -> Backlog {
+        self.shared.lock().backlog()
     }
 
     /// Finishes the jobs that wait, then ends the threads.
@@ -170,7 +217,7 @@ impl Pool {
 fn work(shared: &Shared) {
     let mut queue = shared.lock();
     loop {
-        let Some((cost, job)) = queue.next() else {
+        let Some(Waiting { cost, job, .. }) = queue.next() else {
             // The threads that run bulk jobs take those that are left.
             if queue.closed {
                 return;
@@ -179,11 +226,13 @@ fn work(shared: &Shared) {
             continue;
         };
         drop(queue);
+        let begun = Instant::now();
         if catch_unwind(AssertUnwindSafe(job)).is_err() {
             tracing::error!("a job on a disk thread panicked");
         }
+        let took = begun.elapsed();
         queue = shared.lock();
-        queue.bulk_threads += usize::from(cost == Cost::Bulk);
+        queue.record_end(cost, took);
     }
 }
 
@@ -207,6 +256,16 @@ mod tests {
         for cost in [Cost::Memory, Cost::Small] {
             assert_eq!(pool.run_as(cost, || 9).await, Err(PoolError::Full));
         }
+    }
+
+    #[test]
+    fn wait_follows_the_queue_and_the_time_of_jobs() {
+        let mut queue = Queue { threads: 5, ..Queue::default() };
+        (0..200).for_each(|_| queue.record_end(Cost::Small, Duration::from_secs(40)));
+        assert_eq!(queue.backlog().wait, Duration::ZERO);
+        let waiting = || Waiting { cost: Cost::Small, since: Instant::now(), job: Box::new(|| {}) };
+        queue.jobs.extend(std::iter::repeat_with(waiting).take(100));
+        assert_eq!(queue.backlog().wait.as_secs(), 799);
     }
 
     #[tokio::test]

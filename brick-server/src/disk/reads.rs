@@ -61,7 +61,7 @@ impl Disk {
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
-mod tests {
+pub(super) mod tests {
     use std::sync::Arc;
     use std::task::{Context, Waker};
     use std::time::Duration;
@@ -108,7 +108,7 @@ mod tests {
     }
 
     /// A real store with one chunk.
-    fn filled(io: Io) -> (TempDir, Disk) {
+    pub(crate) fn filled(io: Io) -> (TempDir, Disk) {
         let dir = tempfile::tempdir().unwrap();
         format(dir.path(), CLUSTER, BrickId(0)).unwrap();
         let disk = open(&dir, io);
@@ -118,7 +118,7 @@ mod tests {
         (dir, disk)
     }
 
-    fn is_pending(future: &mut (impl Future + Unpin)) -> bool {
+    pub(crate) fn is_pending(future: &mut (impl Future + Unpin)) -> bool {
         std::pin::Pin::new(future).poll(&mut Context::from_waker(Waker::noop())).is_pending()
     }
 

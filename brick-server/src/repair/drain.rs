@@ -107,7 +107,7 @@ async fn pass(repair: &Arc<Repair>) -> Result<(), Status> {
                 }
             }
             if !is_lost {
-                rate_limit.passed(u64::from(header.blocks) * u64::from(BLOCK_BYTES)).await;
+                repair.cluster.pace(&rate_limit, u64::from(header.blocks) * u64::from(BLOCK_BYTES)).await;
             }
         }
         if end || after.is_none() {

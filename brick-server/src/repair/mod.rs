@@ -2,6 +2,7 @@
 //! needs.
 
 pub mod blocks;
+pub mod defragment;
 pub mod drain;
 mod fragments;
 pub mod handoff;
@@ -30,6 +31,8 @@ use scrub::Scrubber;
 pub struct Repair {
     pub scrubber: Scrubber,
     lost: Mutex<LostBlocks>,
+    fragmented: Mutex<defragment::Candidates>,
+    defragment_after: Duration,
     scrub_period: Duration,
     scrub_bytes_per_second: u64,
     copy_bytes_per_second: u64,
@@ -45,6 +48,8 @@ impl Repair {
         Repair {
             scrubber: Scrubber::default(),
             lost: Mutex::default(),
+            fragmented: Mutex::default(),
+            defragment_after: config.defragment_after,
             scrub_period: config.scrub_period,
             scrub_bytes_per_second: config.scrub_bytes_per_second,
             copy_bytes_per_second: config.copy_bytes_per_second,

@@ -1,10 +1,11 @@
 //! Fetches the paths of the files that have chunks here, so that `salvage` can name them. The hint of a file with
 //! [layers](wire::layer) also lists those.
 //!
-//! Period: new files every `names_pause`, and all files every `names_period`, which picks up renames. The first full
-//! round starts after at most [`FIRST_ROUND`], for files that the last incarnation missed. Budget: one page at a time.
+//! Period: new files every `names_pause`. A round over all files picks up renames, and is followed by a pause of
+//! `names_period`. The first starts after at most [`FIRST_ROUND`], for files that the last incarnation missed. Budget: a
+//! round covers [`ROUND_PAGE`] chunks every `names_pause`, which is a week for a full disk of 18 TB.
 //!
-//! 1. A failure ends the round and affects nothing else.
+//! 1. A round resumes at its position after a failure or a restart (`round_of_paths_resumes_after_a_restart`).
 //! 2. The next round asks again for the paths that the namespace did not return
 //!    (`what_was_not_answered_is_asked_again`).
 //! 3. The layer of a conversion gets its path only after its last write. In a cluster with pools, the brick therefore asks
@@ -14,12 +15,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use store::state::positions::{self, HintsPosition};
 use store::{PathRewrite, hint_with_layers};
 use tokio::sync::watch;
 use tokio::time::Instant;
+use wire::chunk::ChunkKey;
 use wire::id::Ino;
 use wire::layer::LayeredFile;
 use wire::meta::{ClusterReply, ClusterRequest, MAX_PATHS};
+use wire::rate_limit::BackgroundRate;
 use wire::status::Status;
 use wire::version::{Added, LAYERS};
 
@@ -29,23 +33,28 @@ use super::Repair;
 const FIRST_ROUND: Duration = Duration::from_secs(600);
 /// Files asked for at a time.
 const PAGE: usize = 256;
-/// Pause after a page of a round.
-const PAUSE: Duration = Duration::from_millis(50);
+/// The chunks of one step of a round.
+const ROUND_PAGE: usize = 100;
 
 /// Runs until `stop`.
 pub async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
     let mut next_round = Instant::now() + repair.names_period.min(FIRST_ROUND);
     let (mut came, mut nameless) = (Vec::new(), Vec::new());
+    let mut after = resume(&repair).await;
     loop {
         tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
             () = tokio::time::sleep(repair.names_pause) => {}
         }
-        let is_round = Instant::now() >= next_round;
+        let is_paused = *repair.cluster.map().background == BackgroundRate::Paused;
+        let is_round = (after.is_some() || Instant::now() >= next_round) && !is_paused;
         let done = async {
             newcomers(&repair, &mut came, &mut nameless).await?;
-            if is_round { round(&repair).await } else { Ok(()) }
+            if is_round {
+                after = round_step(&repair, after).await?;
+            }
+            Ok::<(), Status>(())
         };
         let done = tokio::select! {
             biased;
@@ -55,7 +64,7 @@ pub async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
         if let Err(status) = done {
             tracing::debug!(brick = %repair.cluster.id, %status, "could not record file paths for salvage");
             next_round = next_round.max(Instant::now() + repair.names_period.min(FIRST_ROUND));
-        } else if is_round {
+        } else if is_round && after.is_none() {
             next_round = Instant::now() + repair.names_period;
         }
     }
@@ -84,30 +93,33 @@ async fn newcomers(repair: &Repair, came: &mut Vec<Ino>, nameless: &mut Vec<Ino>
     }
 }
 
-/// Replaces all stored paths.
-async fn round(repair: &Repair) -> Result<(), Status> {
-    let begun = Instant::now();
-    repair.disk.run(|store| store.rewrite_paths(PathRewrite::Begin)).await?;
-    let (mut after, mut last, mut noted) = (None, None, 0);
-    loop {
-        let (page, end) = repair.disk.run(move |store| store.list(None, after, PAGE)).await?;
-        after = page.last().map(|(key, _)| *key).or(after);
-        let mut inodes: Vec<Ino> = page.iter().map(|(key, _)| key.ino).collect();
-        inodes.dedup();
-        inodes.retain(|ino| last != Some(*ino));
-        last = after.map(|key| key.ino);
-        let names = ask(repair, inodes).await?;
-        noted += names.len();
-        repair.disk.run(move |store| store.rewrite_paths(PathRewrite::Add(&names))).await?;
-        if end {
-            break;
-        }
-        tokio::time::sleep(PAUSE).await;
+/// Continues the round of an earlier incarnation, and returns its position.
+async fn resume(repair: &Repair) -> Option<ChunkKey> {
+    let after = repair.disk.in_directory(|dir| Ok(HintsPosition::of_rewrite(dir))).await.ok()??;
+    repair.disk.run(|store| store.rewrite_paths(PathRewrite::Resume)).await.ok().map(|()| after)
+}
+
+/// Fetches the paths of the chunks that follow `after`. Returns the next position, or `None` when the round has replaced all
+/// stored paths.
+async fn round_step(repair: &Repair, after: Option<ChunkKey>) -> Result<Option<ChunkKey>, Status> {
+    if after.is_none() {
+        repair.disk.run(|store| store.rewrite_paths(PathRewrite::Begin)).await?;
     }
-    repair.disk.run(|store| store.rewrite_paths(PathRewrite::End)).await?;
-    let took_s = begun.elapsed().as_secs();
-    tracing::debug!(brick = %repair.cluster.id, names = noted, took_s, "recorded the paths of all files");
-    Ok(())
+    let (page, end) = repair.disk.run(move |store| store.list(None, after, ROUND_PAGE)).await?;
+    let mut inodes: Vec<Ino> = page.iter().map(|(key, _)| key.ino).collect();
+    inodes.dedup();
+    let names = ask(repair, inodes).await?;
+    repair.disk.run(move |store| store.rewrite_paths(PathRewrite::Add(&names))).await?;
+    // The other chunks of the last file have the same path.
+    let next = page.last().filter(|_| !end).map(|(key, _)| ChunkKey { index: u64::MAX, ..*key });
+    if let Err(error) = repair.disk.in_directory(move |dir| positions::write(dir, &HintsPosition(next))).await {
+        tracing::debug!(brick = %repair.cluster.id, %error, "could not save the position of the round of paths");
+    }
+    if next.is_none() {
+        repair.disk.run(|store| store.rewrite_paths(PathRewrite::End)).await?;
+        tracing::debug!(brick = %repair.cluster.id, "recorded the paths of all files");
+    }
+    Ok(next)
 }
 
 /// The hints of those data numbers that are the first layer of a file with a path.

@@ -3,32 +3,32 @@
 //!
 //! Period: a round is spread over `scrub_period`. A requested round runs at the full rate and replaces a scheduled one
 //! (`a_scrub_that_is_asked_for_waits_for_no_slow_one`). Budget: `scrub_bytes_per_second`. The scrubber yields to client
-//! I/O for up to [`PATIENCE`] per [`STRETCH_BYTES`].
+//! I/O for up to [`PATIENCE`] per second of its own reading.
 //!
 //! 1. A restart delays no round, and a scheduled round resumes at its saved position
 //!    (`a_scrub_goes_on_after_a_restart`).
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use store::StoreError;
-use store::state::scrub_position::{self, ScrubPosition};
+use store::state::positions::{self, ScrubPosition};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use wire::brick::{BrickReply, ChainRef, ScrubReport};
-use wire::chunk::{ChunkKey, MAX_IO_BYTES};
+use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_IO_BYTES};
 use wire::id::ChainId;
 use wire::rate_limit::RateLimit;
 use wire::status::Status;
 
 use super::blocks::{Unanswered, repair_blocks};
-use super::{Repair, stripes};
+use super::{Repair, defragment, stripes};
 use crate::cluster::ChainView;
 use crate::error::status_of;
 use crate::mutex::lock;
 
-/// The scrubber checks for client I/O after this many bytes.
+/// The scrubber checks for client I/O after the bytes of a second, but at least this many.
 const STRETCH_BYTES: u32 = 4 << 20;
 /// A shorter read counts as this many bytes for that check.
 const LEAST_BYTES: u32 = 32 << 10;
@@ -50,6 +50,8 @@ pub struct Scrubber {
     /// A requested round is due or running.
     hurried: AtomicBool,
     wanted: Notify,
+    /// When the current or next scheduled round is due, in milliseconds since 1970, or 0 before that is known.
+    due_ms: AtomicU64,
 }
 
 impl Scrubber {
@@ -71,10 +73,17 @@ pub fn request(repair: &Repair, begin: bool) -> BrickReply {
     BrickReply::Scrub(*report)
 }
 
+/// The age of the scheduled round if that is over twice the period, and otherwise zero.
+pub fn age_if_late(repair: &Repair) -> Duration {
+    let due_ms = repair.scrubber.due_ms.load(Ordering::Relaxed);
+    let age = Duration::from_millis(ms_in(Duration::ZERO).saturating_sub(due_ms));
+    if due_ms > 0 && age > repair.scrub_period.saturating_mul(2) { age } else { Duration::ZERO }
+}
+
 /// Runs until `stop`.
 pub async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
     let period = repair.scrub_period;
-    let found = repair.disk.in_directory(|dir| Ok(scrub_position::read(dir))).await.unwrap_or_default();
+    let found = repair.disk.in_directory(|dir| Ok(positions::read::<ScrubPosition>(dir))).await.unwrap_or_default();
     // The clock may have been set back, or the period shortened.
     let left =
         |found: ScrubPosition| Duration::from_millis(found.due_ms.saturating_sub(ms_in(Duration::ZERO)));
@@ -127,14 +136,17 @@ fn ms_in(time: Duration) -> u64 {
 }
 
 async fn note(repair: &Arc<Repair>, bookmark: ScrubPosition) {
-    if let Err(error) = repair.disk.in_directory(move |dir| scrub_position::write(dir, &bookmark)).await {
+    if let Err(error) = repair.disk.in_directory(move |dir| positions::write(dir, &bookmark)).await {
         tracing::debug!(brick = %repair.cluster.id, %error, "could not save the scrub position; a restart will resume from an earlier one");
     }
 }
 
 /// Saves when the next round starts or resumes.
 async fn due_in(repair: &Arc<Repair>, pause: Duration, from: ScrubPosition) -> ScrubPosition {
-    let bookmark = ScrubPosition { due_ms: ms_in(pause), ..from };
+    // A round that has begun keeps its age.
+    let due_ms = if from.after.is_some() { from.due_ms.min(ms_in(pause)) } else { ms_in(pause) };
+    repair.scrubber.due_ms.store(due_ms, Ordering::Relaxed);
+    let bookmark = ScrubPosition { due_ms, ..from };
     note(repair, bookmark).await;
     bookmark
 }
@@ -158,6 +170,8 @@ async fn round(repair: &Arc<Repair>, mut bookmark: Option<&mut ScrubPosition>) -
         let (page, end) = repair.disk.run(move |store| store.list(None, after, PAGE)).await?;
         for (key, header) in page {
             chunk(repair, key, header.chain, &mut throttle).await?;
+            defragment::consider(repair, key, &header).await?;
+            repair.cluster.maps.background.passed(u64::from(header.blocks * BLOCK_BYTES)).await;
             after = Some(key);
             let Some(bookmark) = bookmark.as_deref_mut() else { continue };
             let ScrubReport { done_bytes, bad_chunks, lost_blocks, .. } = repair.scrubber.report();
@@ -267,18 +281,21 @@ struct Throttle {
     rate_limit: RateLimit,
     /// The bytes that it may read before it yields again.
     left_bytes: u32,
+    /// The bytes between two yields.
+    stretch_bytes: u32,
 }
 
 impl Throttle {
     fn new(bytes_per_second: u64) -> Throttle {
-        Throttle { rate_limit: RateLimit::new(bytes_per_second), left_bytes: 0 }
+        let stretch_bytes = u32::try_from(bytes_per_second).unwrap_or(u32::MAX).max(STRETCH_BYTES);
+        Throttle { rate_limit: RateLimit::new(bytes_per_second), left_bytes: 0, stretch_bytes }
     }
 
     /// Called before each read.
     async fn give_way(&mut self, repair: &Repair, bytes: u32) {
         if self.left_bytes == 0 {
             wait_for_others(repair).await;
-            self.left_bytes = STRETCH_BYTES;
+            self.left_bytes = self.stretch_bytes;
         }
         self.left_bytes = self.left_bytes.saturating_sub(bytes.max(LEAST_BYTES));
     }

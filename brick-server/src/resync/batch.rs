@@ -161,7 +161,7 @@ impl<'a> Batches<'a> {
             }
         }
         resync.metrics.pushed_chunks.add(outcome.given.len() as u64);
-        resync.rate_limit.passed(sent as u64).await;
+        resync.cluster.pace(&resync.rate_limit, sent as u64).await;
         Ok(outcome)
     }
 

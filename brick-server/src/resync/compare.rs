@@ -208,7 +208,7 @@ async fn reconcile_one(
             let turn = resync.passes.turn(other, Lane::Chunks).await;
             let sent = reconcile_locked(resync, view, other, rule, listed).await?;
             drop(turn);
-            resync.rate_limit.passed(sent.unwrap_or(0)).await;
+            resync.cluster.pace(&resync.rate_limit, sent.unwrap_or(0)).await;
             Ok(sent.is_some())
         }
     }

@@ -9,6 +9,7 @@ use wire::brick::{Extent, LostBlock, Mask, WriteOp, WriterId};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_CHUNK_BYTES};
 use wire::id::{ChainId, ChunkVersion, Ino};
 
+use crate::disk::ServiceTime;
 use crate::disk::aligned::Aligned;
 use crate::disk::read_ring::{ReadRing, Transfer};
 use crate::index::record::digest_of_mask;
@@ -428,6 +429,28 @@ pub trait ChunkStore: Send + Sync + 'static {
     /// How long the disk has had outstanding requests without completing any.
     fn stalled_for(&self) -> Duration {
         Duration::ZERO
+    }
+
+    /// The work of the disk since the store was opened. It does not block.
+    fn service_time(&self) -> ServiceTime {
+        ServiceTime::default()
+    }
+
+    /// Whether [`ChunkStore::defragment`] would rewrite a part of the chunk.
+    ///
+    /// # Errors
+    /// [`StoreError::Failed`].
+    fn is_fragmented(&self, _key: ChunkKey) -> Result<bool, StoreError> {
+        Ok(false)
+    }
+
+    /// Moves the blocks of the MiB at `offset` together, if they are scattered, intact and not shared. The chunk keeps its
+    /// version and its digest. Returns the bytes that it has moved.
+    ///
+    /// # Errors
+    /// [`StoreError::NoSpace`], [`StoreError::Failed`].
+    fn defragment(&self, _key: ChunkKey, _offset: u32) -> Result<u64, StoreError> {
+        Ok(0)
     }
 
     /// The reason for the store's failure, if it has failed.

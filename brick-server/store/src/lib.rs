@@ -8,11 +8,13 @@
 //! DIR/summary.0/.1  earlier index changes, while the index has no free space (see `journal::spill`)
 //! DIR/index/        RocksDB: chunk -> version, length, blocks, checksums (see `index`)
 //! DIR/owners.N      block -> the chunk that it was written for (see `owners`)
+//! DIR/free          the free blocks, between a clean stop and the next start (see `blocks::free_list`)
 //! DIR/hints         inode -> path (see `state::path_hints`)
 //! DIR/conversions/  segments of the namespace's conversion log (see `state::conversion_log`)
 //! DIR/lives         the brick's incarnations (see `state::incarnations`)
 //! DIR/map           the newest cluster map (see `state::saved_map`)
-//! DIR/scrub         the scrubber's position (see `state::scrub_position`)
+//! DIR/hints.at      the position of the round that rewrites the hints (see `state::positions`)
+//! DIR/scrub         the scrubber's position (see `state::positions`)
 //! DIR/trails        the bytes written while a replica is down (see `state::dirty_ranges`)
 //! ```
 //!
@@ -61,6 +63,7 @@ mod owners;
 pub mod salvage;
 pub mod state;
 
+pub use blocks::free_list::FreeListFile;
 pub use chunk_store::{
     ChunkStore, Cover, Lookup, PlannedRead, Prepared, Pressure, ReadBytes, Staged, TRUNCATION_STEP,
     Truncated, Usage, is_clone_range,

@@ -69,3 +69,22 @@ async fn what_was_not_answered_is_asked_again() {
     cluster.namespace.be_silent(false);
     until("the name is noted after all", || async { hints(&cluster, 0) == ["2 /old/2", "4 /old/4"] }).await;
 }
+
+/// The brick stops after the first step of a round. Its next incarnation would begin a round only after ten minutes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn round_of_paths_resumes_after_a_restart() {
+    let mut cluster = Cluster::pair().await;
+    for ino in 1..=150 {
+        cluster.write(key(2 * ino, 0), 0, b"bytes").await;
+    }
+    cluster.down(1).await;
+    cluster.down(0).await;
+    let stepwise = Config { names_pause: Duration::from_secs(1), names_period: Duration::ZERO, ..cluster.config(0) };
+    cluster.up_with(0, stepwise).await;
+    until("the round has begun", || async { cluster.dir_of(0).join("hints.at").exists() }).await;
+    cluster.down(0).await;
+    let asked = cluster.namespace.asked_for_paths();
+    cluster.up_with(0, Config { names_pause: Duration::from_millis(20), ..cluster.config(0) }).await;
+    until("the round is through", || async { hints(&cluster, 0).len() == 150 }).await;
+    assert!(cluster.namespace.asked_for_paths() - asked <= 50);
+}

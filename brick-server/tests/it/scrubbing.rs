@@ -7,6 +7,7 @@ use wire::brick::{BrickReply, BrickRequest, ScrubReport};
 use wire::fuzz::Random;
 use wire::map::ReplicaState::{Offline, Serving, Syncing};
 use wire::net::Role;
+use wire::rate_limit::BackgroundRate;
 
 use crate::support::{CHAIN, Cluster, flip, key, until};
 
@@ -120,4 +121,55 @@ async fn lost_block_is_listed_until_it_is_gone() {
     until_reported(2, 1).await;
     cluster.trim(0, 1, 0).await;
     until_reported(0, 0).await;
+}
+
+/// Two chunks are fragmented, and one of them changes after the scrub.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scrub_defragments_chunks_at_rest() {
+    let mut cluster = Cluster::pair().await;
+    let mut data = Random(1).bytes(1 << 20);
+    for ino in [1, 2] {
+        cluster.write(key(ino, 0), 0, &data).await;
+        for offset in (0..1 << 20).step_by(40_960) {
+            data[offset..offset + 4096].fill(7);
+            cluster.write(key(ino, 0), offset as u32, &[7; 4096]).await;
+        }
+    }
+    cluster.commit_all().await;
+    cluster.down(1).await;
+    let config = brick_server::Config { defragment_after: Duration::from_secs(2), ..cluster.config(1) };
+    cluster.up_with(1, config).await;
+    cluster.until_readable(&[0, 1]).await;
+    scrubber(&cluster, true).await;
+    until("the round is through", || async { !scrubber(&cluster, false).await.running }).await;
+    cluster.write(key(1, 0), 0, &[7; 4096]).await;
+    until("a chunk is rewritten", || async { cluster.metrics(1).defragmented_bytes > 0 }).await;
+    assert_eq!(cluster.metrics(1).defragmented_bytes, 1 << 20);
+    assert!(cluster.read(1, key(2, 0), 0, 1 << 20).await == data);
+    assert_eq!(cluster.holds(0).await, cluster.holds(1).await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scrub_waits_while_background_work_is_paused() {
+    let cluster = Cluster::pair().await;
+    let set_rate = |rate| {
+        cluster.namespace.change(|map| {
+            map.raise_version(wire::version::ORDERS);
+            *map.background = rate;
+        });
+    };
+    set_rate(BackgroundRate::Paused);
+    for ino in 1..=3 {
+        cluster.write(key(ino, 0), 0, &[1; 10_000]).await;
+    }
+    scrubber(&cluster, true).await;
+    until("a chunk is read", || async { scrubber(&cluster, false).await.done_bytes > 0 }).await;
+    // Users' work continues.
+    for round in 0..20 {
+        cluster.write(key(1, 0), 0, &[round; 10_000]).await;
+        cluster.commit(1).await;
+    }
+    assert_eq!(scrubber(&cluster, false).await.done_bytes, 10_000);
+    set_rate(BackgroundRate::Normal);
+    until("the round is through", || async { scrubber(&cluster, false).await.rounds == 1 }).await;
 }

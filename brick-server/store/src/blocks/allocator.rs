@@ -1,4 +1,4 @@
-//! The block allocator. It is in memory only and is rebuilt from the index at startup, so a crash leaks no block.
+//! The block allocator. A start after a crash rebuilds it from the index, so a crash leaks no block.
 //!
 //! 1. Free runs are disjoint and never touch each other (`random_use_keeps_free_runs_consistent`).
 //! 2. A block is allocated at most once until it is released (`random_use_keeps_free_runs_consistent`).
@@ -59,6 +59,7 @@ impl Used {
     }
 
     /// The number of set blocks.
+    #[cfg(test)]
     pub fn count(&self) -> u64 {
         self.bits.iter().map(|word| u64::from(word.count_ones())).sum()
     }
@@ -91,6 +92,16 @@ impl Allocator {
         }
         this.insert(Run { start: next, blocks: used.end - next });
         this
+    }
+
+    /// An allocator of `end` blocks, all of which are in use.
+    pub fn without_free_blocks(end: u64) -> Allocator {
+        Allocator { end, ..Allocator::default() }
+    }
+
+    /// The free runs, by position.
+    pub fn runs(&self) -> impl Iterator<Item = Run> + '_ {
+        self.by_start.iter().map(|(&start, &blocks)| Run { start, blocks })
     }
 
     /// The number of free blocks.

@@ -3,6 +3,7 @@
 //! 1. A block becomes free only when its last owner has released it (`clones_share_blocks_until_written`).
 
 pub mod allocator;
+pub mod free_list;
 pub mod reservation;
 
 use std::collections::BTreeMap;
@@ -47,15 +48,28 @@ impl ExtraOwners {
     }
 }
 
-/// The allocator and the reference counts. They are in memory only, and are rebuilt from the index at startup.
+/// The allocator and the reference counts. A start takes them from the [`free_list`], or rebuilds them from the index.
 #[derive(Debug, Default)]
 pub struct Blocks {
     /// The free blocks.
     pub free: Allocator,
     more: ExtraOwners,
+    /// The blocks that reservations hold.
+    reserved: u64,
 }
 
 impl Blocks {
+    /// Whether every block that is not free belongs to a chunk, or did before the last commit.
+    pub fn has_no_reservations(&self) -> bool {
+        self.reserved == 0
+    }
+
+    /// The free runs and the reference counts.
+    #[cfg(test)]
+    pub fn contents(&self) -> (Vec<Run>, BTreeMap<u64, u32>) {
+        (self.free.runs().collect(), self.more.0.clone())
+    }
+
     /// Adds one owner to each block of a run that is in use.
     pub fn share(&mut self, run: Run) {
         self.more.add(run);
@@ -123,6 +137,7 @@ impl BlockScan {
     }
 
     /// Blocks in use.
+    #[cfg(test)]
     pub fn count(&self) -> u64 {
         self.used.count()
     }
@@ -130,7 +145,7 @@ impl BlockScan {
     /// Ends the scan. All unclaimed blocks are free.
     pub fn finish(mut self) -> Blocks {
         self.run.into_iter().for_each(|run| self.more.add(run));
-        Blocks { free: Allocator::rebuild(&self.used), more: self.more }
+        Blocks { free: Allocator::rebuild(&self.used), more: self.more, reserved: 0 }
     }
 }
 

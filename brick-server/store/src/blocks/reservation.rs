@@ -17,8 +17,9 @@ pub struct Reservation {
 }
 
 impl Reservation {
-    /// Wraps runs that were allocated from `blocks`.
-    pub fn new(blocks: SharedBlocks, runs: Vec<Run>) -> Reservation {
+    /// Wraps runs that were allocated from `blocks`, which the caller has locked as `locked`.
+    pub fn new(blocks: SharedBlocks, locked: &mut Blocks, runs: Vec<Run>) -> Reservation {
+        locked.reserved += runs.iter().map(|run| run.blocks).sum::<u64>();
         Reservation { blocks, runs }
     }
 
@@ -34,7 +35,9 @@ impl Reservation {
 
     /// Leaves the blocks allocated, because the index now points to them.
     pub fn keep(mut self) {
-        self.runs.clear();
+        if !self.runs.is_empty() {
+            lock(&self.blocks).reserved -= self.runs.drain(..).map(|run| run.blocks).sum::<u64>();
+        }
     }
 }
 
@@ -43,6 +46,7 @@ impl Drop for Reservation {
         if !self.runs.is_empty() {
             let mut blocks = lock(&self.blocks);
             for run in self.runs.drain(..) {
+                blocks.reserved -= run.blocks;
                 blocks.free.release(run);
             }
         }

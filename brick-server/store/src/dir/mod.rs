@@ -23,6 +23,7 @@ use wire::map::ClusterMap;
 use wire::publish::publish;
 
 use crate::ChunkStore;
+use crate::blocks::free_list::FreeListFile;
 use crate::disk::Io;
 use crate::disk::file::{FileDisk, IoBackend, file_name, space_at};
 use crate::engine::open::Medium;
@@ -463,6 +464,7 @@ impl LockedDir {
                 .map_err(at(&dir.join(OWNERS_FILE)))?,
             index,
             hints: PathHints::open(&dir, backend.watchdog().clone()).map_err(at(&dir.join(HINTS_FILE)))?,
+            free_list: FreeListFile::in_dir(dir.clone(), store_number(self.identity.store)),
             store: store_number(self.identity.store),
         };
         Engine::open(medium, limits, self.sharing.count.clone()).map_err(|why| DirError::Store { dir, why })

@@ -9,7 +9,8 @@ use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use rustix::fs::{AtFlags, FallocateFlags, OFlags, StatxFlags, fallocate, statvfs, statx};
@@ -17,7 +18,8 @@ use rustix::fs::{AtFlags, FallocateFlags, OFlags, StatxFlags, fallocate, statvfs
 use super::aligned::{Aligned, is_aligned};
 use super::uring::{Part, Rings};
 use super::watchdog::{PendingIo, Watchdog};
-use super::{BLOCK, Disk, Io, ReadPart, ReadRing, Space, Transfer, WritePart};
+use super::{BLOCK, Disk, Io, ReadPart, ReadRing, ServiceTime, Space, Transfer, WritePart};
+use crate::mutex::lock;
 
 /// Most bytes of one file: far below the limit of ext4 (16 TiB), and small enough that one
 /// file's extent tree stays shallow.
@@ -71,6 +73,8 @@ pub struct FileDisk {
     backend: IoBackend,
     access: Access,
     files: RwLock<Vec<OpenFile>>,
+    /// Held during a flush, so that a second one does not return while the first is still flushing its writes.
+    syncing: Mutex<()>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,6 +89,17 @@ struct OpenFile {
     len: u64,
     /// 0: not opened with O_DIRECT.
     align: usize,
+    /// Whether it was written since its last flush began. An earlier process may have written a file that was just opened.
+    is_dirty: AtomicBool,
+}
+
+/// Marks files as dirty when their writes have ended. A flush that runs during a write does not cover it.
+struct WrittenFiles<'a>(Vec<&'a OpenFile>);
+
+impl Drop for WrittenFiles<'_> {
+    fn drop(&mut self) {
+        self.0.iter().for_each(|target| target.is_dirty.store(true, Ordering::Release));
+    }
 }
 
 /// Name of the data file with this number.
@@ -128,7 +143,7 @@ fn open(path: &Path, access: Access, direct: bool) -> io::Result<OpenFile> {
             Ok(file) => {
                 if let Some(align) = direct_align(&file) {
                     let len = file.metadata()?.len();
-                    return Ok(OpenFile { file: file.into(), len, align });
+                    return Ok(OpenFile { file: file.into(), len, align, is_dirty: true.into() });
                 }
             }
             // tmpfs and some network filesystems have no O_DIRECT.
@@ -139,7 +154,7 @@ fn open(path: &Path, access: Access, direct: bool) -> io::Result<OpenFile> {
     }
     let file = options.open(path)?;
     let len = file.metadata()?.len();
-    Ok(OpenFile { file: file.into(), len, align: 0 })
+    Ok(OpenFile { file: file.into(), len, align: 0, is_dirty: true.into() })
 }
 
 impl FileDisk {
@@ -183,6 +198,7 @@ impl FileDisk {
             backend: backend.clone(),
             access,
             files: RwLock::default(),
+            syncing: Mutex::default(),
         };
         let mut files: Vec<OpenFile> = Vec::new();
         loop {
@@ -279,7 +295,7 @@ fn one(pending: &PendingIo, target: &OpenFile, part: &mut Part<'_>) -> io::Resul
 
 impl Disk for FileDisk {
     fn read(&self, wanted: &mut [ReadPart<'_>]) -> io::Result<()> {
-        let pending = self.backend.watchdog.read();
+        let pending = self.backend.watchdog.read().measured(wanted.len());
         let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
         let (mut targets, mut parts) = (Vec::new(), Vec::new());
         for (offset, bytes) in wanted {
@@ -321,11 +337,14 @@ impl Disk for FileDisk {
     }
 
     fn write(&self, given: &[WritePart<'_>]) -> io::Result<()> {
-        let pending = self.backend.watchdog.write();
+        // The page cache takes a buffered write at once.
+        let pending = self.backend.watchdog.write().measured(if self.backend.direct { given.len() } else { 0 });
         let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
         let (mut targets, mut parts) = (Vec::new(), Vec::new());
+        let mut written = WrittenFiles(Vec::new());
         for (offset, bytes) in given {
             for (target, at, range) in self.split(&files, *offset, bytes.len())? {
+                written.0.push(target);
                 let here = &bytes[range];
                 if target.align > 0 && !is_aligned(here, target.align) {
                     target.file.write_all_at(&Aligned::of(here), at)?;
@@ -339,9 +358,14 @@ impl Disk for FileDisk {
     }
 
     fn sync(&self) -> io::Result<()> {
-        let _pending = self.backend.watchdog.write();
+        let _alone = lock(&self.syncing);
         let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
-        files.iter().try_for_each(|target| target.file.sync_data())
+        // Each call sends the disk a cache flush, even for a clean file.
+        for target in files.iter().filter(|target| target.is_dirty.swap(false, Ordering::AcqRel)) {
+            let _pending = self.backend.watchdog.write().measured(1);
+            target.file.sync_data().inspect_err(|_| target.is_dirty.store(true, Ordering::Release))?;
+        }
+        Ok(())
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
@@ -391,6 +415,10 @@ impl Disk for FileDisk {
         self.backend.watchdog.stalled_for()
     }
 
+    fn service_time(&self) -> ServiceTime {
+        self.backend.watchdog.service_time()
+    }
+
     fn space(&self) -> io::Result<Space> {
         space_at(&self.dir)
     }
@@ -437,5 +465,24 @@ mod tests {
             assert!(disk.read(&mut [(5 << 19, &mut [0; 512])]).is_err());
             assert!(disk.space().unwrap().available_bytes > 0);
         }
+    }
+
+    #[test]
+    fn only_written_files_are_flushed() {
+        let dir = tempfile::tempdir().unwrap();
+        File::create(dir.path().join(file_name(0))).unwrap();
+        let backend = IoBackend::buffered();
+        let disk = FileDisk::open_all(dir.path(), "data", false, 1 << 20, &backend, Access::ReadWrite).unwrap();
+        disk.allocate(8 << 20).unwrap();
+        let flushes = || {
+            let before = disk.service_time().requests;
+            disk.sync().unwrap();
+            disk.service_time().requests - before
+        };
+        assert_eq!([flushes(), flushes()], [8, 0]);
+        disk.write(&[(5 << 20, &[1; BLOCK])]).unwrap();
+        assert_eq!(flushes(), 1);
+        disk.write(&[((2 << 20) - BLOCK as u64, &[1; 2 * BLOCK])]).unwrap();
+        assert_eq!([flushes(), flushes()], [2, 0]);
     }
 }

@@ -9,6 +9,7 @@ pub(crate) mod aligned;
 #[cfg(test)]
 pub(crate) mod faulty;
 pub mod file;
+pub(crate) mod gather;
 pub(crate) mod read_ring;
 #[cfg(test)]
 pub(crate) mod small_fs;
@@ -45,6 +46,15 @@ pub struct Space {
     pub total_bytes: u64,
     /// Its free space.
     pub available_bytes: u64,
+}
+
+/// The work that a disk has done. The quotient of the two fields is its service time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ServiceTime {
+    /// How long it has had any request outstanding.
+    pub busy: Duration,
+    /// The completed reads, writes and flushes.
+    pub requests: u64,
 }
 
 /// Whether an error reports a full disk or an exceeded quota.
@@ -109,6 +119,11 @@ pub trait Disk: Send + Sync + 'static {
     /// How long the disk has had outstanding requests without completing any.
     fn stalled_for(&self) -> Duration {
         Duration::ZERO
+    }
+
+    /// The work of the disk since it was opened.
+    fn service_time(&self) -> ServiceTime {
+        ServiceTime::default()
     }
 
     /// The space of the underlying filesystem.

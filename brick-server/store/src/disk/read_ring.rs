@@ -154,7 +154,7 @@ impl ReadRing {
                 return None;
             }
             let missing = transfers.iter().map(|transfer| transfer.into.len()).sum();
-            let pending = self.watchdog.ring_read();
+            let pending = self.watchdog.ring_read().measured(transfers.len());
             state.submit(InFlight { buffer, transfers, completed: 0, missing, pending, done });
         }
         filled.await.ok()

@@ -1,4 +1,4 @@
-//! Detects a hung disk.
+//! Detects a hung disk, and measures a slow one.
 //!
 //! A failed disk returns errors. A hung disk returns nothing, as after a controller reset, with a loose cable or under
 //! a frozen filesystem. A disk is *stalled* while it has outstanding requests and completes none, so a slow disk is not
@@ -6,10 +6,15 @@
 //! count separately too, because lookups in the cached index go on while they hang.
 //!
 //! 1. An idle disk is not stalled, and any completion ends a stall (`only_outstanding_requests_count_as_a_stall`).
+//! 2. Concurrent requests count the time in which the disk is busy only once, so a queue does not inflate the service
+//!    time (`concurrent_requests_share_the_busy_time`).
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+
+use super::ServiceTime;
+use crate::mutex::lock;
 
 #[derive(Debug, Clone, Copy)]
 enum Kind {
@@ -35,11 +40,36 @@ struct Calls {
     begun: Instant,
     /// By [`Kind`].
     kinds: [Outstanding; 3],
+    meter: Mutex<Meter>,
+}
+
+/// Sums the time in which the disk has had a measured request.
+#[derive(Debug, Default)]
+struct Meter {
+    pending: u64,
+    /// The last completion, or the first request after an idle period.
+    since: Option<Instant>,
+    total: ServiceTime,
+}
+
+impl Meter {
+    fn begin(&mut self, now: Instant) {
+        if self.pending == 0 {
+            self.since = Some(now);
+        }
+        self.pending += 1;
+    }
+
+    fn end(&mut self, requests: u64, now: Instant) {
+        self.pending -= 1;
+        self.total.busy += now.saturating_duration_since(self.since.replace(now).unwrap_or(now));
+        self.total.requests += requests;
+    }
 }
 
 impl Default for Watchdog {
     fn default() -> Watchdog {
-        Watchdog(Arc::new(Calls { begun: Instant::now(), kinds: Default::default() }))
+        Watchdog(Arc::new(Calls { begun: Instant::now(), kinds: Default::default(), meter: Mutex::default() }))
     }
 }
 
@@ -48,6 +78,8 @@ impl Default for Watchdog {
 pub struct PendingIo {
     calls: Arc<Calls>,
     kind: Kind,
+    /// The requests that it makes to the disk, or 0 if it is not measured.
+    requests: u64,
 }
 
 impl Watchdog {
@@ -73,7 +105,12 @@ impl Watchdog {
             outstanding.last.fetch_max(self.0.now(), Ordering::AcqRel);
         }
         outstanding.pending.fetch_add(1, Ordering::AcqRel);
-        PendingIo { calls: self.0.clone(), kind }
+        PendingIo { calls: self.0.clone(), kind, requests: 0 }
+    }
+
+    /// The totals of the measured requests.
+    pub fn service_time(&self) -> ServiceTime {
+        lock(&self.0.meter).total
     }
 
     /// How long the disk has been stalled.
@@ -94,6 +131,16 @@ impl Calls {
 }
 
 impl PendingIo {
+    /// Counts this as some requests in the service time. Lookups that a cache may answer are not measured.
+    #[must_use]
+    pub fn measured(mut self, requests: usize) -> PendingIo {
+        if requests > 0 {
+            lock(&self.calls.meter).begin(Instant::now());
+        }
+        self.requests = requests as u64;
+        self
+    }
+
     /// Records that a part of the request has completed.
     pub fn mark_progress(&self) {
         self.calls.kinds[self.kind as usize].last.fetch_max(self.calls.now(), Ordering::AcqRel);
@@ -102,6 +149,9 @@ impl PendingIo {
 
 impl Drop for PendingIo {
     fn drop(&mut self) {
+        if self.requests > 0 {
+            lock(&self.calls.meter).end(self.requests, Instant::now());
+        }
         self.mark_progress();
         self.calls.kinds[self.kind as usize].pending.fetch_sub(1, Ordering::AcqRel);
     }
@@ -115,6 +165,18 @@ mod tests {
         while watchdog.stalled_for() < at_least {
             std::thread::yield_now();
         }
+    }
+
+    #[test]
+    fn concurrent_requests_share_the_busy_time() {
+        let start = Instant::now();
+        let at = |ms| start + Duration::from_millis(ms);
+        let mut meter = Meter::default();
+        (0..100).for_each(|_| meter.begin(start));
+        (1..=100).for_each(|nth| meter.end(1, at(8 * nth)));
+        meter.begin(at(5000));
+        meter.end(2, at(5016));
+        assert_eq!(meter.total, ServiceTime { busy: Duration::from_millis(816), requests: 102 });
     }
 
     #[test]

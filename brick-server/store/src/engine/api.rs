@@ -15,7 +15,7 @@ use super::prepare::{Edit, PreparedChange};
 use super::publish::Blocks;
 use super::space::Need;
 use crate::disk::aligned::Aligned;
-use crate::disk::{BLOCK, Disk};
+use crate::disk::{BLOCK, Disk, ServiceTime};
 use crate::index::Index;
 use crate::index::pieces::PieceDigest;
 use crate::index::record::{GROUP_BLOCKS, Header};
@@ -293,6 +293,29 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
 
     fn write_back(&self) -> Result<(), StoreError> {
         self.write_back_if_dirty()
+    }
+
+    fn close(&self) -> Result<(), StoreError> {
+        self.commit()?;
+        // A failure is logged, and loses nothing.
+        if self.write_back().is_ok() {
+            self.save_free_list();
+        }
+        Ok(())
+    }
+
+    fn is_fragmented(&self, key: ChunkKey) -> Result<bool, StoreError> {
+        self.check()?;
+        self.has_scattered_blocks(key)
+    }
+
+    fn defragment(&self, key: ChunkKey, offset: u32) -> Result<u64, StoreError> {
+        self.check()?;
+        self.move_together(key, offset)
+    }
+
+    fn service_time(&self) -> ServiceTime {
+        self.disk.service_time()
     }
 
     fn pressure(&self) -> Pressure {

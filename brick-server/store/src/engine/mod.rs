@@ -9,6 +9,7 @@ pub mod checkpoint;
 mod clones;
 mod commit;
 mod deferred;
+mod defragment;
 mod group_commit;
 mod layers;
 mod listing;
@@ -32,10 +33,11 @@ use wire::chunk::ChunkKey;
 use wire::high_water::HighWaterMark;
 use wire::id::ChunkVersion;
 
+use crate::blocks::free_list::FreeListFile;
 use crate::blocks::reservation::SharedBlocks;
 use crate::counters::{Counters, add};
 use crate::disk::aligned::Aligned;
-use crate::disk::{BLOCK, Disk, Io, ReadPart, WritePart, is_full};
+use crate::disk::{BLOCK, Disk, Io, WritePart, gather, is_full};
 use crate::index::record::{GROUP_BLOCKS, Group, Header, Slot};
 use crate::index::{Index, IndexError};
 use crate::journal::log::Log;
@@ -119,6 +121,7 @@ pub struct Engine<D, I> {
     reached: OnceLock<HighWaterMark>,
     /// The number of bricks that share the filesystem's free space, for usage reports.
     sharers: Arc<AtomicU64>,
+    free_list: FreeListFile,
 }
 
 /// The lock of the chunks whose keys hash to it.
@@ -152,6 +155,7 @@ struct Opened<D, I> {
     chunks: u64,
     limits: Limits,
     sharers: Arc<AtomicU64>,
+    free_list: FreeListFile,
 }
 
 impl<D, I> std::fmt::Debug for Engine<D, I> {
@@ -186,6 +190,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
             counters: Counters::default(),
             chunks: AtomicU64::new(parts.chunks),
             sharers: parts.sharers,
+            free_list: parts.free_list,
         }
     }
 
@@ -327,18 +332,8 @@ impl<D: Disk, I: Index> Engine<D, I> {
     /// Reads the blocks of `slots`, with zeros for holes. Returns the indices of the slots that fail their checksum.
     fn read_slots(&self, slots: &[Option<Slot>], into: &mut [u8]) -> Result<Vec<usize>, StoreError> {
         let runs = self.fill_from_memory(slots, into);
-        let mut parts: Vec<ReadPart<'_>> = Vec::new();
-        let mut rest = &mut *into;
-        for (offset, range) in runs.into_iter().rev() {
-            let (before, here) = std::mem::take(&mut rest)[..range.end].split_at_mut(range.start);
-            parts.push((offset, here));
-            rest = before;
-        }
-        parts.reverse();
-        if !parts.is_empty() {
-            add(&self.counters.read_bytes, parts.iter().map(|(_, bytes)| bytes.len() as u64).sum());
-            self.disk.read(&mut parts).map_err(|e| self.fail(format!("reading: {e}")))?;
-        }
+        let read_bytes = gather::read(&self.disk, runs, into).map_err(|e| self.fail(format!("reading: {e}")))?;
+        add(&self.counters.read_bytes, read_bytes);
         Ok(corrupt_slots(slots, into))
     }
 

@@ -10,6 +10,7 @@ use wire::chunk::ChunkKey;
 use super::checkpoint::{MAX_PENDING_OWNERS, PendingOwners};
 use super::{Engine, Limits, Opened};
 use crate::blocks::BlockScan;
+use crate::blocks::free_list::{FreeList, FreeListFile};
 use crate::disk::aligned::Aligned;
 use crate::disk::{BLOCK, Disk, WritePart};
 use crate::index::record::{GROUP_BLOCKS, Header};
@@ -37,6 +38,8 @@ pub struct Medium<D, I> {
     pub index: I,
     /// The paths of files, for salvage.
     pub hints: PathHints,
+    /// The free list of a clean stop.
+    pub free_list: FreeListFile,
     /// The store's id.
     pub store: u64,
 }
@@ -86,7 +89,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         limits: Limits,
         sharers: Arc<AtomicU64>,
     ) -> Result<Engine<D, I>, StoreError> {
-        let Medium { data: disk, journal, spills, owners, index, hints, store } = medium;
+        let Medium { data: disk, journal, spills, owners, index, hints, free_list, store } = medium;
         let (spills, found) = SpillFiles::open(spills, store).map_err(failed)?;
         let index = WriteBuffer::open(index, &found).map_err(failed)?;
         drop(found);
@@ -110,16 +113,16 @@ impl<D: Disk, I: Index> Engine<D, I> {
             Ok::<(), LogError>(())
         })
         .map_err(failed)?;
-        let scan = restore(&disk, &index, &replayed.data)?;
+        let saved = free_list.take(log.last(), disk.len() / BLOCK as u64);
+        let was_saved = saved.is_some();
+        let FreeList { blocks, chunks } = match saved {
+            Some(saved) => saved,
+            None => FreeList { blocks: restore(&disk, &index, &replayed.data)?.finish(), chunks: count_chunks(&index)? },
+        };
+        // An earlier process may have written without a flush. The first commit would otherwise flush every data file.
+        disk.sync().map_err(failed)?;
         spills.preallocate().map_err(failed)?;
-        let (mut chunks, mut after) = (0, None);
-        loop {
-            let page = index.headers(None, after, 4096).map_err(failed)?;
-            let Some((last, _)) = page.last() else { break };
-            after = Some(*last);
-            chunks += page.len() as u64;
-        }
-        tracing::debug!(chunks, blocks = scan.count(), applied, last = log.last(), "opened a store");
+        tracing::debug!(chunks, was_saved, applied, last = log.last(), "opened a store");
         Ok(Engine::assemble(Opened {
             disk,
             owners,
@@ -127,12 +130,24 @@ impl<D: Disk, I: Index> Engine<D, I> {
             hints,
             log,
             spills,
-            blocks: Arc::new(Mutex::new(scan.finish())),
+            blocks: Arc::new(Mutex::new(blocks)),
             pending_owners: replayed.pending_owners,
             chunks,
             limits,
             sharers,
+            free_list,
         }))
+    }
+}
+
+fn count_chunks<I: Index>(index: &WriteBuffer<I>) -> Result<u64, StoreError> {
+    let mut chunks = 0;
+    let mut after = None;
+    loop {
+        let page = index.headers(None, after, 4096).map_err(failed)?;
+        let Some((last, _)) = page.last() else { return Ok(chunks) };
+        after = Some(*last);
+        chunks += page.len() as u64;
     }
 }
 
@@ -171,9 +186,6 @@ fn restore<D: Disk, I: Index>(
         let offsets = batch.iter().map(|(position, _)| position * BLOCK as u64);
         let parts: Vec<WritePart<'_>> = offsets.zip(memory.iter().map(|m| &**m)).collect();
         disk.write(&parts).map_err(failed)?;
-    }
-    if !data.is_empty() {
-        disk.sync().map_err(failed)?;
     }
     Ok(scan)
 }

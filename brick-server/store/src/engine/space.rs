@@ -69,8 +69,18 @@ impl<D: Disk, I: Index> Engine<D, I> {
             Fit::Next => all.free.take_next(blocks),
         };
         let runs = runs.ok_or(StoreError::NoSpace)?;
-        drop(all);
-        Ok(Reservation::new(self.blocks.clone(), runs))
+        Ok(Reservation::new(self.blocks.clone(), &mut all, runs))
+    }
+
+    /// Saves the free list, if it is exactly that of the index and the data files have all that the journal has.
+    pub(super) fn save_free_list(&self) {
+        let journal = lock(&self.journal);
+        let overlay = lock(&self.overlay);
+        let blocks = lock(&self.blocks);
+        let is_committed = overlay.entries() == 0 && overlay.frozen.is_none();
+        if is_committed && journal.written_back == journal.log.last() && blocks.has_no_reservations() {
+            self.free_list.save(journal.log.last(), &blocks, self.chunks.load(Ordering::Relaxed));
+        }
     }
 
     /// Grows the data files and the owner table, if the filesystem has space.

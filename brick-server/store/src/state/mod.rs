@@ -4,5 +4,5 @@ pub mod conversion_log;
 pub mod dirty_ranges;
 pub mod incarnations;
 pub(crate) mod path_hints;
+pub mod positions;
 pub(crate) mod saved_map;
-pub mod scrub_position;

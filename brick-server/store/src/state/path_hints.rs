@@ -33,7 +33,7 @@ use crate::mutex::lock;
 /// Name of the file.
 pub const HINTS_FILE: &str = "hints";
 /// The file that a rewrite fills.
-const NEW_FILE: &str = "hints.new";
+pub(super) const NEW_FILE: &str = "hints.new";
 /// The most new inodes to remember. The next rewrite finds any others.
 const MAX_NEW_INODES: usize = 65_536;
 
@@ -42,7 +42,9 @@ const MAX_NEW_INODES: usize = 65_536;
 pub enum PathRewrite<'a> {
     /// Starts a rewrite, and discards an unfinished one.
     Begin,
-    /// Adds these paths to it.
+    /// Continues the rewrite of an earlier incarnation.
+    Resume,
+    /// Adds these paths to it, durably.
     Add(&'a [(Ino, Bytes)]),
     /// Completes it.
     End,
@@ -202,10 +204,17 @@ impl PathHints {
         let mut files = lock(files);
         match step {
             PathRewrite::Begin => files.next = Some(File::create(files.dir.join(NEW_FILE))?),
+            PathRewrite::Resume => {
+                let mut next = OpenOptions::new().append(true).create(true).open(files.dir.join(NEW_FILE))?;
+                // The last line may be torn.
+                append(&mut next, b"\n")?;
+                files.next = Some(next);
+            }
             PathRewrite::Add(names) => {
                 let text: Vec<u8> = names.iter().flat_map(|(ino, path)| line(*ino, path)).collect();
                 if let Some(next) = &mut files.next {
                     append(next, &text)?;
+                    next.sync_data()?;
                 }
             }
             PathRewrite::End => {

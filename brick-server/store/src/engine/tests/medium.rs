@@ -57,6 +57,7 @@ impl Machine {
             owners: self.owners.clone(),
             index: self.index.clone(),
             hints: PathHints::default(),
+            free_list: Default::default(),
             store: STORE,
         }
     }

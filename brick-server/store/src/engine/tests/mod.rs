@@ -12,6 +12,7 @@ mod journal;
 mod layers;
 mod medium;
 mod model;
+mod upkeep;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
