@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use namespace::command::{Command, LogIndex, Op, Outcome};
+use namespace::config::JOURNAL_ENTRIES;
 use namespace::machine::Machine;
+use namespace::store::records::Counters;
 use namespace::store::{Read, keys};
 use namespace::tree::replicated::journal::{TRUNCATE_EVERY, changes};
 use namespace::txn::{TxnError, load};
@@ -12,6 +14,7 @@ use proptest::prelude::*;
 use wire::id::{DirCookie, Ino, JournalIndex};
 use wire::meta::*;
 use wire::status::{FsError, Status};
+use wire::version::{Added, SCALED_UPKEEP};
 
 use crate::harness::{CLUSTER, ROOT, World, acquire, empty_flush, flush, name, new, truncation, written};
 use crate::store::MemStore;
@@ -302,6 +305,31 @@ fn journal_is_truncated_to_its_limits() {
     world.file(ROOT, "last");
     assert_eq!(journal(&world).next.0, kept.next.0 + 1);
     world.assert_consistent();
+}
+
+/// Invariant 6. A limit that the administrator has set does not grow.
+#[test]
+fn default_limit_grows_with_the_inodes() {
+    const INODES: u64 = 16 * JOURNAL_ENTRIES;
+    for (version, inodes, max_entries, limit) in [
+        (SCALED_UPKEEP, INODES, None, INODES / 4),
+        (SCALED_UPKEEP, 2, None, JOURNAL_ENTRIES),
+        (SCALED_UPKEEP, INODES, Some(1000), 1000),
+        (SCALED_UPKEEP - 1, INODES, None, JOURNAL_ENTRIES),
+    ] {
+        let mut world = World::new();
+        world.op(Op::RaiseVersion(Added(version))).unwrap();
+        world.file(ROOT, "oldest");
+        // The records claim that more inodes and more events have followed.
+        let counters: Counters = load(world.store(), keys::COUNTERS).unwrap().unwrap();
+        world.put_record(keys::COUNTERS.to_vec(), &Counters { inodes, ..counters });
+        let next = JournalIndex(2 * JOURNAL_ENTRIES);
+        world.put_record(keys::JOURNAL.to_vec(), &Journal { next, ..journal(&world) });
+        world.reopen();
+        let shown = world.op(Op::Journal(JournalLimits { max_entries, max_age_s: None }));
+        assert_eq!(shown, Ok(Outcome::Journal(Journal { max_entries: limit, ..journal(&world) })));
+        assert_eq!(journal(&world).covers(JournalIndex(0)), limit > next.0);
+    }
 }
 
 /// A read from an index that was dropped, or that was never assigned, reports lost events.

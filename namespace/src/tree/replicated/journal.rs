@@ -9,6 +9,7 @@
 //! 4. A rejected change has no entry (`replayed_journal_reproduces_every_listing`).
 //! 5. A state without a journal gets one by a command. Otherwise, servers that were upgraded at different positions of
 //!    the log would have different journals (`state_without_a_journal_gets_one`).
+//! 6. The default limit on the entries grows with the number of inodes (`default_limit_grows_with_the_inodes`).
 //!
 //! The journal has its own indexes, and does not use those of the Raft log. The log restarts when `recover` rebuilds a
 //! cluster from one server, and journal indexes must never go back.
@@ -18,6 +19,7 @@ use std::ops::ControlFlow;
 use wire::id::{Ino, JournalIndex};
 use wire::meta::{Change, Changes, FileKind, Journal, JournalLimits, JournalPage, Name, WATCH_NAME, What};
 use wire::status::{FsError, Status};
+use wire::version::SCALED_UPKEEP;
 
 use crate::config::{JOURNAL_AGE_S, JOURNAL_ENTRIES, MAX_JOURNAL_ENTRIES};
 use crate::error::Error;
@@ -29,6 +31,8 @@ use crate::txn::{Txn, TxnResult, load};
 pub const TRUNCATE_EVERY: u64 = 256;
 /// The most entries that one truncation drops. It exceeds [`TRUNCATE_EVERY`], so that a lowered limit is reached.
 pub const MAX_TRUNCATED: usize = 1024;
+/// By default, a large filesystem retains one entry for this many inodes.
+const INODES_PER_ENTRY: u64 = 4;
 
 /// The journal of a new filesystem.
 pub fn empty() -> Journal {
@@ -51,6 +55,19 @@ const AFTER_UNKNOWN: JournalIndex = JournalIndex(2);
 pub fn read(state: &dyn Read) -> Result<Journal, Error> {
     let not_begun = || Journal { first: JournalIndex(0), next: JournalIndex(0), ..empty() };
     Ok(load(state, keys::JOURNAL)?.unwrap_or_else(not_begun))
+}
+
+/// A journal with the limit that applies to it. A stored limit of [`JOURNAL_ENTRIES`] stands for the default.
+pub fn with_effective_limit(journal: Journal, inodes: u64, version: u16) -> Journal {
+    if version < SCALED_UPKEEP || journal.max_entries != JOURNAL_ENTRIES {
+        return journal;
+    }
+    let max_entries = (inodes / INODES_PER_ENTRY).clamp(JOURNAL_ENTRIES, MAX_JOURNAL_ENTRIES);
+    Journal { max_entries, ..journal }
+}
+
+fn effective(txn: &Txn<'_>) -> Journal {
+    with_effective_limit(txn.journal, txn.counters.inodes, txn.map.version())
 }
 
 /// The time of the newest change that the journal retains.
@@ -105,7 +122,7 @@ pub fn record_inode(txn: &mut Txn<'_>, ino: Ino, kind: FileKind, what: What) -> 
 
 /// Drops the entries beyond the limits, oldest first.
 fn truncate(txn: &mut Txn<'_>) -> TxnResult<()> {
-    let Journal { first, next, max_entries, max_age_s } = txn.journal;
+    let Journal { first, next, max_entries, max_age_s } = effective(txn);
     let oldest_index = next.0.saturating_sub(max_entries);
     let age_s = i64::try_from(max_age_s).unwrap_or(i64::MAX);
     let oldest_s = txn.at.secs.saturating_sub(age_s);
@@ -144,7 +161,7 @@ pub fn configure(txn: &mut Txn<'_>, change: &JournalLimits) -> TxnResult<Journal
         return Err(Status::Malformed.into());
     }
     truncate(txn)?;
-    Ok(txn.journal)
+    Ok(effective(txn))
 }
 
 /// At most `max` changes of a directory after an index. `state` must not change meanwhile.

@@ -85,7 +85,9 @@ impl Tree {
     pub(crate) async fn journal(&self, change: JournalLimits) -> Result<ClusterReply, Status> {
         if change == JournalLimits::default() {
             self.ctx.log.read_barrier().await?;
-            let journal = journal::read(&*self.ctx.db).map_err(|error| self.ctx.store_failed(&error))?;
+            let stored = journal::read(&*self.ctx.db).map_err(|error| self.ctx.store_failed(&error))?;
+            let inodes = self.ctx.counters().map_err(|error| self.ctx.store_failed(&error))?.inodes;
+            let journal = journal::with_effective_limit(stored, inodes, self.ctx.map().version());
             return Ok(ClusterReply::Journal(journal));
         }
         match self.ctx.propose(Op::Journal(change)).await? {
