@@ -11,6 +11,8 @@ use wire::id::{BrickId, DirCookie, Ino, JournalIndex, SessionId};
 use wire::meta::{Name, Timestamp};
 use wire::version::Added;
 
+use crate::store::usage::Delta;
+
 /// A directory and the name of an entry in it.
 pub type EntryName = (Ino, Name);
 
@@ -128,7 +130,8 @@ pub enum Inconsistency {
     /// The global counters are wrong.
     #[serde(rename = "Tally")]
     Counters(CounterCorrection),
-    /// Back links, or the usage totals of directories and users, are wrong.
+    /// Back links, or the usage totals of directories and users, are wrong. Its repair holds all inodes in memory, so a
+    /// scan lists it only before [`wire::version::SCALED_UPKEEP`].
     Usage,
     /// An inode disagrees with its record of inline data.
     #[serde(rename = "Content")]
@@ -139,6 +142,12 @@ pub enum Inconsistency {
     /// The record with this key keeps a layer or a snapshot that nothing needs. Its repair can free data, so a scan
     /// lists it only if all other records are consistent.
     Leftover(Added<4, Bytes>),
+    /// An entry lacks its back link, or a back link other than the newest has no entry.
+    EntryLink(Added<5, EntryLink>),
+    /// The usage record with this inode number is missing or superfluous, or names the wrong parent.
+    UsageRecord(Added<5, Ino>),
+    /// The usage totals of directories and users are wrong.
+    UsageTotals(Added<5, UsageCorrection>),
 }
 
 impl Inconsistency {
@@ -164,7 +173,10 @@ impl Inconsistency {
             | Inconsistency::Journal { .. } => 7,
             Inconsistency::OldChanges(_) | Inconsistency::Change { .. } => 8,
             Inconsistency::Counters(_) => 9,
-            Inconsistency::Usage => 10,
+            Inconsistency::Usage
+            | Inconsistency::EntryLink(_)
+            | Inconsistency::UsageRecord(_)
+            | Inconsistency::UsageTotals(_) => 10,
             Inconsistency::MissingIndex(_) => 11,
             Inconsistency::Leftover(_) => 12,
         }
@@ -234,6 +246,30 @@ pub struct CounterCorrection {
     /// The correction to the number of pending truncations of each brick.
     #[serde(rename = "owed")]
     pub pending: BTreeMap<BrickId, i64>,
+}
+
+/// A position in a directory's listing, and the inode that may have an entry there.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct EntryLink {
+    /// The inode.
+    pub ino: Ino,
+    /// The directory.
+    pub parent: Ino,
+    /// The position.
+    pub cookie: DirCookie,
+}
+
+/// The amounts to add to usage totals. Commands change the inodes and the totals alike, so the amounts stay valid until
+/// the repair.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+pub struct UsageCorrection {
+    /// See [`CounterCorrection::earlier_corrections`].
+    pub earlier_corrections: u64,
+    /// For each directory, the amount by which its entries and the totals of its subdirectories exceed its own total. The
+    /// repair adds it to the directory and to its ancestors.
+    pub trees: BTreeMap<Ino, Delta>,
+    /// The amount for each user, by the number of its record.
+    pub users: BTreeMap<u64, Delta>,
 }
 
 /// One action of a repair.

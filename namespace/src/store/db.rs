@@ -237,9 +237,18 @@ impl Db {
 
     /// Runs `read` on a snapshot, so that all its reads see one state.
     pub fn with_snapshot<T>(&self, read: impl FnOnce(&DbSnapshot<'_>) -> T) -> T {
+        self.read_snapshot(true, read)
+    }
+
+    /// Like [`Db::with_snapshot`], but the reads add no block to the cache. That would evict those that requests use.
+    pub fn with_uncached_snapshot<T>(&self, read: impl FnOnce(&DbSnapshot<'_>) -> T) -> T {
+        self.read_snapshot(false, read)
+    }
+
+    fn read_snapshot<T>(&self, fills_cache: bool, read: impl FnOnce(&DbSnapshot<'_>) -> T) -> T {
         let drained = self.drain(&mut lock(&self.recent));
         let db = self.current();
-        read(&DbSnapshot { db: &db, snapshot: drained.map(|()| db.snapshot()) })
+        read(&DbSnapshot { db: &db, snapshot: drained.map(|()| db.snapshot()), fills_cache })
     }
 
     /// Writes all changes to table files, so that the next start has no log to replay.
@@ -407,16 +416,23 @@ pub struct DbSnapshot<'a> {
     db: &'a DB,
     /// The snapshot, or the error from writing the buffered changes before it.
     snapshot: Result<rocksdb::Snapshot<'a>, rocksdb::Error>,
+    fills_cache: bool,
 }
 
 impl DbSnapshot<'_> {
+    fn options(&self) -> Result<ReadOptions, Error> {
+        let mut options = ReadOptions::default();
+        options.set_snapshot(self.snapshot.as_ref().map_err(Clone::clone)?);
+        options.fill_cache(self.fills_cache);
+        Ok(options)
+    }
+
     /// Visits all records. It adds no block to the cache, which would evict those that requests use.
     ///
     /// # Errors
     /// The disk fails, or `visit` returns an error.
     pub fn scan_uncached(&self, visit: &mut Visit<'_>) -> Result<(), Error> {
-        let mut options = ReadOptions::default();
-        options.set_snapshot(self.snapshot.as_ref().map_err(Clone::clone)?);
+        let mut options = self.options()?;
         options.fill_cache(false);
         // Every key begins with a letter.
         walk(self.db, options, &[], &[u8::MAX], visit)
@@ -425,12 +441,34 @@ impl DbSnapshot<'_> {
 
 impl Read for DbSnapshot<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
-        Ok(self.snapshot.as_ref().map_err(Clone::clone)?.get(key)?)
+        Ok(self.db.get_opt(key, &self.options()?)?)
     }
 
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), Error> {
-        let mut options = ReadOptions::default();
-        options.set_snapshot(self.snapshot.as_ref().map_err(Clone::clone)?);
-        walk(self.db, options, from, to, visit)
+        walk(self.db, self.options()?, from, to, visit)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use wire::id::Ino;
+
+    use super::*;
+
+    #[test]
+    fn uncached_snapshot_adds_no_records_to_the_cache() {
+        let dir = tempfile::tempdir().unwrap();
+        let db = Db::open(dir.path()).unwrap();
+        let records: Changes = (0..1000).map(|ino| (keys::inode(Ino(ino)), Some(vec![7; 1000]))).collect();
+        db.write(&records).unwrap();
+        db.flush().unwrap();
+        let read_all = |state: &DbSnapshot<'_>| {
+            assert!(records.keys().all(|key| state.get(key).unwrap().is_some() && state.any(key).unwrap()));
+        };
+        db.with_uncached_snapshot(read_all);
+        let uncached_bytes = db.cache.get_usage();
+        db.with_snapshot(read_all);
+        assert!(uncached_bytes < db.cache.get_usage() / 10, "{uncached_bytes} bytes");
     }
 }

@@ -43,8 +43,10 @@ pub const APPLIED: &[u8] = b"Capplied";
 /// The last applied entry of the Raft log, and the membership at that entry.
 pub const RAFT: &[u8] = b"Craft";
 
-/// How many times a repair has corrected the object counts.
+/// How many times a repair has corrected the object counts or the usage totals.
 pub const TALLIES: &[u8] = b"Ctallies";
+/// The position of garbage collection in a large cluster.
+pub const GARBAGE_CURSOR: &[u8] = b"Cgarbage";
 
 /// The directories that have a quota.
 pub const LIMITED: &[u8] = b"Climited";
@@ -161,12 +163,17 @@ pub fn tree_usage(dir: Ino) -> Vec<u8> {
 
 /// `Z uid`: the usage and quota of a user.
 pub fn user_usage(uid: u32) -> Vec<u8> {
-    numbered(b'Z', uid.into(), &[])
+    numbered_usage(uid.into())
+}
+
+/// `Z number`: [`user_usage`] or [`default_quota`].
+pub fn numbered_usage(number: u64) -> Vec<u8> {
+    numbered(b'Z', number, &[])
 }
 
 /// `Z` with a number that is not a uid: the default quota, for users without their own.
 pub fn default_quota() -> Vec<u8> {
-    numbered(b'Z', u64::MAX, &[])
+    numbered_usage(u64::MAX)
 }
 
 /// `X ino name`. With an empty name, it is the prefix of all extended attributes of the inode.

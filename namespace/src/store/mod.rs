@@ -61,13 +61,14 @@
 //!   C "trash"           -> Trashes            the trash rules; missing until the first one is set
 //!   C "classes"         -> Classes            the storage classes and their directories; missing until the first
 //!   C "snapshotsessions" -> Pools             session numbers that are set aside for snapshots; missing until the first
-//!   C "tallies"         -> u64                how many repairs have corrected the counts; missing until the first
+//!   C "tallies"         -> u64                how many repairs have corrected counts or usage; missing until the first
 //!   C "usage"           -> ()                 usage is recorded; missing in old directories until they are opened
 //!   C "limited"         -> {Ino}              the directories that have a quota
 //!   C "compact"         -> ()                 new chain tables may be compact; missing until a leader sets it
 //!   C "flags"           -> ()                 an inode has had the immutable or append-only flag
 //!   C "estateslost"     -> Timestamp          the last revocation of delegations; missing until the first
 //!   C "segment"         -> u64                the last segment of the conversion log; missing until the first
+//!   C "garbage"         -> GarbageCursor      the position of garbage collection; missing in a small cluster
 //!   C "raft"            -> (LogId, servers)   the last applied entry of the Raft log; missing without Raft
 //! ```
 //!
@@ -86,6 +87,7 @@ pub mod overlay;
 mod recent;
 pub mod records;
 mod resident;
+pub mod usage;
 pub mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use wire::chunk::ChunkKey;
 use wire::codec::{self, CodecError};
 use wire::handshake::Role;
 use wire::id::{BootId, BrickId, DirCookie, Ino, NodeId, SessionId, SnapshotId};
@@ -209,6 +210,15 @@ pub struct UserUsage {
     pub usage: Usage,
     /// The quota.
     pub limits: Limits,
+}
+
+/// Where garbage collection continues its pass over all bricks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct GarbageCursor {
+    /// The brick. The pass skips it if it is dead or does not exist.
+    pub brick: BrickId,
+    /// The last chunk that was examined on it.
+    pub after: Option<ChunkKey>,
 }
 
 /// A session.

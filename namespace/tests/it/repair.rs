@@ -111,7 +111,7 @@ pub struct Tree {
 }
 
 /// `/dir/file` with the hard link `/hard`, `/dir/sub/deep`, and `/written`, which is leased for writing and locked.
-fn tree() -> (World, Tree) {
+pub fn tree() -> (World, Tree) {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let sub = world.mkdir(dir, "sub");

@@ -3,13 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use namespace::command::Op;
 use namespace::fsck::scan::{verify, verify_in_pages};
-use namespace::store::records::{BackLink, Counters, Entry, Inode, decode, encode};
+use namespace::store::records::{BackLink, Counters, Entry, Inode, TreeUsage, UserUsage, decode, encode};
 use namespace::store::{Read, keys};
 use namespace::txn::load;
 use proptest::prelude::*;
 use wire::id::*;
 use wire::meta::*;
+use wire::version::{Added, SCALED_UPKEEP};
 
 use crate::harness::{ROOT, World, name};
 
@@ -56,7 +58,8 @@ fn damage(world: &World, (operation, a, b, n): Raw) {
     };
     let any_ino = |by: u16| pick(b"I", by).and_then(|(key, _)| keys::first(&key)).map_or(Ino(9), Ino);
     let ino = any_ino(a);
-    match operation % 17 {
+    let usage = Usage { bytes: n.into(), files: u64::from(b % 9), dirs: u64::from(n % 3) };
+    match operation % 21 {
         0 => pick(b"D", a).into_iter().for_each(|(key, _)| store.put_raw(&key, None)),
         1 => pick(b"R", a).into_iter().for_each(|(key, _)| store.put_raw(&key, None)),
         2 => pick(b"P", a).into_iter().for_each(|(key, _)| store.put_raw(&key, None)),
@@ -106,6 +109,15 @@ fn damage(world: &World, (operation, a, b, n): Raw) {
         }
         15 => world.put_record(keys::xattr(Ino(u64::from(n % 90)), b"user.z"), &Bytes::new()),
         16 => pick(b"J", a).into_iter().for_each(|(key, _)| store.put_raw(&key, None)),
+        17 => pick(b"Y", a).into_iter().for_each(|(key, _)| store.put_raw(&key, None)),
+        18 => pick(b"G", a).into_iter().for_each(|(key, _)| store.put_raw(&key, None)),
+        19 => {
+            let Some((key, value)) = pick(b"G", a) else { return };
+            let tree: TreeUsage = decode(&key, &value).unwrap();
+            world.put_record(key, &TreeUsage { usage, ..tree });
+        }
+        20 => world
+            .put_record(keys::user_usage(u32::from(a % 2) + 10), &UserUsage { usage, limits: Limits::NONE }),
         _ => {}
     }
 }
@@ -133,8 +145,11 @@ proptest! {
     /// Invariant 3 of `fsck::replicated`: the repaired state is consistent, and every surviving inode keeps its
     /// attributes and has a name, unless it was unlinked.
     #[test]
-    fn repair_of_random_damage_loses_no_file(steps in raw(60), damages in raw(12)) {
+    fn repair_of_random_damage_loses_no_file(steps in raw(60), damages in raw(12), is_finalized in any::<bool>()) {
         let mut world = random_tree(&steps);
+        if is_finalized {
+            world.op(Op::RaiseVersion(Added(SCALED_UPKEEP))).unwrap();
+        }
         world.assert_consistent();
         for raw in &damages {
             damage(&world, *raw);

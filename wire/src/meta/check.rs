@@ -8,7 +8,8 @@ use crate::id::{Ino, SnapshotId};
 use crate::layer::{Layer, Placement};
 use crate::layout::FileLayout;
 use crate::map::Epochs;
-use crate::meta::FileKind;
+use crate::meta::conversion::TreeCursor;
+use crate::meta::{FileKind, Name};
 use crate::ranges::Ranges;
 use crate::version::{Added, Since};
 
@@ -113,6 +114,13 @@ pub enum CheckRequest {
     Await(u64),
     /// Lists the files that read some layers, with those in snapshots. -> `Readers`
     Readers(Added<5, ReadersQuery>),
+    /// Lists the data numbers that a file reads, or that the files below a directory read. -> `Tree`
+    Tree {
+        /// The names that lead from the root to the file or directory.
+        path: Added<5, Vec<Name>>,
+        /// `next` of the previous reply.
+        cursor: Option<TreeCursor>,
+    },
 }
 
 /// The replies to [`CheckRequest`].
@@ -165,6 +173,13 @@ pub enum CheckReply {
     Running(u64),
     /// A page of the files that read some layers.
     Readers(Added<5, Readers>),
+    /// A page of the data numbers of a tree.
+    Tree {
+        /// The data numbers. One that several files read, or that has several links, can appear more than once.
+        data: Added<5, Vec<Ino>>,
+        /// Where the next page begins, unless this is the last.
+        next: Option<TreeCursor>,
+    },
 }
 
 /// The most repairs in one reply.

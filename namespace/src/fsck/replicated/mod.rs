@@ -93,6 +93,9 @@ pub fn repair(txn: &mut Txn<'_>, inconsistency: &Inconsistency) -> TxnResult<Out
         Inconsistency::Change { dir, index } => numbers::change(txn, *dir, *index, &mut repairs),
         Inconsistency::Counters(tally) => numbers::tally(txn, tally, &mut repairs),
         Inconsistency::Usage => numbers::usage(txn, &mut repairs),
+        Inconsistency::EntryLink(link) => numbers::entry_link(txn, link.0, &mut repairs),
+        Inconsistency::UsageRecord(ino) => numbers::usage_record(txn, ino.0, &mut repairs),
+        Inconsistency::UsageTotals(correction) => numbers::usage_totals(txn, &correction.0, &mut repairs),
         Inconsistency::MissingIndex(key) => layers::missing_index(txn, &key.0, &mut repairs),
         Inconsistency::Leftover(key) => layers::leftover(txn, &key.0, &mut repairs),
     };

@@ -5,8 +5,8 @@ use std::ops::ControlFlow;
 use wire::id::{Ino, JournalIndex};
 use wire::status::FsError;
 
-use super::{MAX_AHEAD, Repairs, report_without_path};
-use crate::command::inconsistency::CounterCorrection;
+use super::{MAX_AHEAD, Repairs, report, report_without_path};
+use crate::command::inconsistency::{CounterCorrection, EntryLink, UsageCorrection};
 use crate::config::MAX_JOURNAL_ENTRIES;
 use crate::store::records::{PendingTruncation, decode};
 use crate::store::{Read, keys};
@@ -33,17 +33,47 @@ pub fn next_ino(txn: &mut Txn<'_>, ino: Ino, repairs: &mut Repairs) -> TxnResult
 /// files, during which no other command is applied.
 pub fn usage(txn: &mut Txn<'_>, repairs: &mut Repairs) -> TxnResult<()> {
     let differences = usage_recount::differences(txn)?;
-    if !differences.is_empty() {
-        let number = differences.len();
-        report_without_path(
-            repairs,
-            format!("recounted the usage of directories and users: {number} records changed"),
-        );
-    }
+    report_recount(repairs, differences.len());
     for (key, value) in differences {
         txn.set(key, value);
     }
     Ok(())
+}
+
+fn report_recount(repairs: &mut Repairs, changed: usize) {
+    if changed > 0 {
+        report_without_path(
+            repairs,
+            format!("recounted the usage of directories and users: {changed} records changed"),
+        );
+    }
+}
+
+/// Adds or deletes one back link.
+pub fn entry_link(txn: &mut Txn<'_>, link: EntryLink, repairs: &mut Repairs) -> TxnResult<()> {
+    let EntryLink { ino, parent, .. } = link;
+    if usage_recount::restore_link(txn, link)? {
+        report(repairs, ino, format!("inode {ino}: corrected its back link to directory {parent}"));
+    }
+    Ok(())
+}
+
+/// Creates, deletes or moves one directory's usage record.
+pub fn usage_record(txn: &mut Txn<'_>, ino: Ino, repairs: &mut Repairs) -> TxnResult<()> {
+    if usage_recount::restore_record(txn, ino)? {
+        report(repairs, ino, format!("inode {ino}: corrected its usage record"));
+    }
+    Ok(())
+}
+
+/// Corrects usage totals, unless another repair has corrected numbers since the scan.
+pub fn usage_totals(txn: &mut Txn<'_>, correction: &UsageCorrection, repairs: &mut Repairs) -> TxnResult<()> {
+    let seen: u64 = txn.load(keys::TALLIES)?.unwrap_or_default();
+    if seen != correction.earlier_corrections {
+        return Ok(());
+    }
+    report_recount(repairs, usage_recount::correct(txn, correction)?);
+    txn.put(keys::TALLIES.to_vec(), &seen.wrapping_add(1))
 }
 
 /// Deletes a truncation record that is pending on no brick.

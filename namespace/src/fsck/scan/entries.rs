@@ -134,7 +134,7 @@ impl Scan<'_, '_> {
         let is_newest = find(state, &keys::back_link(ino))?.readable() == Some(back_link);
         if !(agrees && (is_newest || state.get(&keys::other_back_link(ino, back_link))?.is_some())) {
             self.names.without_back_link.entry(ino).or_default().push((parent, name));
-            self.sums.wrong_back_links(ino);
+            self.sums.wrong_back_link(ino, back_link);
         }
         self.sums.add_entry(state, parent, found.readable().filter(|_| is_newest).map(|inode| (ino, inode)))
     }

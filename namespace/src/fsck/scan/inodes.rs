@@ -88,7 +88,8 @@ pub(super) fn check(
     report: &mut Report,
     sums: &mut Sums,
 ) -> Result<Totals, Error> {
-    let (mut totals, mut climber) = (Totals::default(), Climber::new(names));
+    let mut totals = Totals::default();
+    let mut climber = Climber::new(names, size);
     let mut next = Some(Vec::new());
     while let Some(from) = next {
         let mut page = Page::read(names, from, size, report)?;
@@ -108,7 +109,7 @@ pub(super) fn check(
             if has_extra_names(*ino, &node.inode, &own) && !names.is_incomplete {
                 climber.drop_extra_names(*ino, &node.inode, &own, report)?;
             }
-            check_usage(*ino, node, &own, sums);
+            check_usage(*ino, node, sums);
             check_markers(names.state, *ino, &node.inode, report)?;
             totals = Totals { orphans: totals.orphans + u64::from(found.is_orphan), highest: *ino };
         }
@@ -274,10 +275,10 @@ impl<'a> Page<'a> {
             let (ino, back_link) = (ino_of(key), other_back_link(key));
             let is_other = self.facts(ino).is_some_and(|found| {
                 found.has_other_back_links = true;
-                found.back_link != Some(back_link)
+                found.back_link.is_some_and(|newest| newest != back_link)
             });
             if !is_other || self.names.name_at(ino, back_link)?.is_none() {
-                sums.wrong_back_links(ino);
+                sums.wrong_back_link(ino, back_link);
             }
             Ok(())
         })?;
@@ -285,7 +286,7 @@ impl<'a> Page<'a> {
             let tree = record::<TreeUsage>(report, key, value);
             match self.facts(ino_of(key)) {
                 Some(found) => found.tree = tree,
-                None => sums.miscounted(ino_of(key)),
+                None => sums.wrong_usage_record(ino_of(key)),
             }
             Ok(())
         })
@@ -354,16 +355,15 @@ fn check_links(ino: Ino, node: &Node, own: &[EntryName], is_incomplete: bool, re
 }
 
 /// Checks an inode's usage records. The scan of the entries has already compared the sums of non-empty directories.
-fn check_usage(ino: Ino, node: &Node, own: &[EntryName], sums: &mut Sums) {
+fn check_usage(ino: Ino, node: &Node, sums: &mut Sums) {
     let Facts { back_link, tree, entries, .. } = node.found;
     sums.add_inode(&node.inode);
-    if back_link.is_none() && !own.is_empty() {
-        sums.wrong_back_links(ino);
-    }
     let parent = back_link.map(|back_link| back_link.parent).or((ino == Ino::ROOT).then_some(Ino::ROOT));
-    let has_too_much = entries == 0 && tree.is_some_and(|tree| tree.usage != Usage::default());
-    if tree.map(|tree| tree.parent) != parent.filter(|_| node.is_dir()) || has_too_much {
-        sums.miscounted(ino);
+    if tree.map(|tree| tree.parent) != parent.filter(|_| node.is_dir()) {
+        sums.wrong_usage_record(ino);
+    }
+    if let Some(tree) = tree.filter(|_| entries == 0) {
+        sums.compare_directory(ino, &tree.usage, &Usage::default());
     }
 }
 

@@ -7,7 +7,8 @@
 //!    (`unreadable_record_is_left_alone`).
 //! 3. Two servers with the same state report the same problems in the same order.
 //! 4. The scan's memory grows with the damage and with the numbers of users and snapshots, but not with the number of files. `entries`
-//!    reads the entries one by one, and `inodes` reads the inodes in pages (`page_size_does_not_change_the_scan`).
+//!    reads the entries one by one, and `inodes` reads the inodes in pages (`page_size_does_not_change_the_scan`,
+//!    `memory_of_a_repair_does_not_grow_with_the_files`).
 
 mod entries;
 mod inodes;
@@ -136,11 +137,11 @@ pub fn verify_in_pages(state: &dyn Read, page: usize) -> Result<Report, Error> {
     sessions::sessions(state, &mut report)?;
     sessions::locks(state, &mut report)?;
     let next_ino = numbers::counters(state, &mut report, &totals, names.highest)?;
-    numbers::map(state, &mut report, next_ino)?;
+    let version = numbers::map(state, &mut report, next_ino)?;
     numbers::changes(state, &mut report)?;
-    if report.problems.is_empty() {
+    if let Some(version) = version.filter(|_| report.problems.is_empty()) {
         // The usage derives from the other records, so it can be checked only if those are consistent.
-        sums.report(state, &mut report)?;
+        sums.report(state, version, &mut report)?;
     }
     // These come last, because some of their problems have no repair, and must not keep the usage from being checked.
     let mut leftovers = Report::default();

@@ -8,7 +8,7 @@ use wire::meta::Change;
 use super::inodes::Totals;
 use super::{Report, each, record};
 use crate::command::inconsistency::{CounterCorrection, Inconsistency};
-use crate::config::MAX_JOURNAL_ENTRIES;
+use crate::config::{CHECK_INCONSISTENCIES, MAX_JOURNAL_ENTRIES};
 use crate::error::Error;
 use crate::fsck::replicated::MAX_AHEAD;
 use crate::store::maps::decode_map;
@@ -105,7 +105,12 @@ pub(super) fn counters(
     Ok(Some(counters.next_ino))
 }
 
-pub(super) fn map(state: &dyn Read, report: &mut Report, next_ino: Option<u64>) -> Result<(), Error> {
+/// Checks the cluster map. Returns the cluster version, if the map is readable.
+pub(super) fn map(
+    state: &dyn Read,
+    report: &mut Report,
+    next_ino: Option<u64>,
+) -> Result<Option<u16>, Error> {
     match state.get(keys::MAP)?.map(|bytes| decode_map(keys::MAP, &bytes)) {
         None => report.add_problem("the cluster map is missing".to_owned()),
         Some(Err(error)) => report.add_problem(error.to_string()),
@@ -123,9 +128,10 @@ pub(super) fn map(state: &dyn Read, report: &mut Report, next_ino: Option<u64>) 
             if let Err(problem) = map.verify() {
                 report.add_problem(format!("cluster map: {problem}"));
             }
+            return Ok(Some(map.version()));
         }
     }
-    Ok(())
+    Ok(None)
 }
 
 /// Checks that the change journal has no gaps, and that it agrees with the directories' change events.
@@ -168,7 +174,7 @@ pub(super) fn changes(state: &dyn Read, report: &mut Report) -> Result<(), Error
         let dir = Ino(keys::first(key).unwrap_or_default());
         let index = JournalIndex(keys::second(key).unwrap_or_default());
         let of = state.get(&keys::journal(index))?.and_then(|value| decode::<Ino>(key, &value).ok());
-        if of != Some(dir) {
+        if of != Some(dir) && strays.len() < CHECK_INCONSISTENCIES {
             strays.push((dir, index));
         }
         Ok(())

@@ -1,19 +1,24 @@
 //! Checks the recorded usage of directories and users, and the back links by which it is counted.
 //!
 //! A directory's sum is compared with its own entries and the recorded sums of its subdirectories. If that holds for
-//! every directory, every sum is right.
+//! every directory, every sum is right. The differences are the [`UsageCorrection`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use wire::id::Ino;
 use wire::meta::{FileKind, Limits, Usage};
+use wire::version::{Added, SCALED_UPKEEP};
 
 use super::{Report, each, find, record};
-use crate::command::inconsistency::Inconsistency;
-use crate::config::CHECK_PROBLEMS;
+use crate::command::inconsistency::{EntryLink, Inconsistency, UsageCorrection};
+use crate::config::{CHECK_INCONSISTENCIES, CHECK_PROBLEMS};
 use crate::error::Error;
-use crate::store::records::{Inode, TreeUsage, UserUsage};
+use crate::store::records::{BackLink, Inode, TreeUsage, UserUsage};
+use crate::store::usage::Delta;
 use crate::store::{Read, keys};
+
+/// The most inodes for which a scan lists [`Inconsistency::Usage`].
+const MAX_RECOUNTED_INODES: u64 = 10_000_000;
 
 /// The running sums, and the problems of the finished ones.
 #[derive(Default)]
@@ -22,6 +27,9 @@ pub(super) struct Sums {
     directory: Option<(Ino, Usage)>,
     users: BTreeMap<u64, Usage>,
     problems: BTreeSet<String>,
+    /// The back links and usage records that are missing, superfluous or misplaced.
+    wrong_records: BTreeSet<Inconsistency>,
+    correction: UsageCorrection,
 }
 
 fn usage_of(inode: &Inode) -> Usage {
@@ -46,14 +54,40 @@ impl Sums {
         }
     }
 
-    /// Reports that the back links of an inode do not match its names.
-    pub fn wrong_back_links(&mut self, ino: Ino) {
-        self.add_problem(format!("inode {ino}: its back links do not match its names"));
+    fn add_wrong_record(&mut self, inconsistency: Inconsistency) {
+        if self.wrong_records.len() < CHECK_INCONSISTENCIES {
+            self.wrong_records.insert(inconsistency);
+        }
     }
 
-    /// Reports that a directory's usage record is wrong, missing or superfluous.
-    pub fn miscounted(&mut self, dir: Ino) {
+    /// Reports that an inode lacks this back link, or should not have it in this form.
+    pub fn wrong_back_link(&mut self, ino: Ino, BackLink { parent, cookie }: BackLink) {
+        self.add_problem(format!("inode {ino}: its back links do not match its names"));
+        self.add_wrong_record(Inconsistency::EntryLink(Added(EntryLink { ino, parent, cookie })));
+    }
+
+    /// Reports that a directory's usage record is missing or superfluous, or has the wrong parent.
+    pub fn wrong_usage_record(&mut self, dir: Ino) {
         self.add_problem(format!("directory {dir}: its recorded usage is wrong"));
+        self.add_wrong_record(Inconsistency::UsageRecord(Added(dir)));
+    }
+
+    /// Reports a directory whose recorded total differs from the one that was found.
+    pub fn compare_directory(&mut self, dir: Ino, recorded: &Usage, found: &Usage) {
+        if recorded == found {
+            return;
+        }
+        self.add_problem(format!("directory {dir}: its recorded usage is wrong"));
+        if self.correction.trees.len() < CHECK_INCONSISTENCIES {
+            self.correction.trees.insert(dir, Delta::between(recorded, found));
+        }
+    }
+
+    fn miscounted_user(&mut self, number: u64, recorded: &Usage, found: &Usage) {
+        self.add_problem(format!("user {number}: the recorded usage is wrong"));
+        if self.correction.users.len() < CHECK_INCONSISTENCIES {
+            self.correction.users.insert(number, Delta::between(recorded, found));
+        }
     }
 
     /// Adds an entry, in the order of the directories. An inode counts only under its newest name.
@@ -78,10 +112,8 @@ impl Sums {
 
     /// Compares the sum of the current directory, whose last entry has been added.
     pub fn end_directory(&mut self, state: &dyn Read) -> Result<(), Error> {
-        if let Some((dir, sum)) = self.directory.take()
-            && recorded(state, dir)? != sum
-        {
-            self.miscounted(dir);
+        if let Some((dir, sum)) = self.directory.take() {
+            self.compare_directory(dir, &recorded(state, dir)?, &sum);
         }
         Ok(())
     }
@@ -91,26 +123,49 @@ impl Sums {
         add(self.users.entry(inode.uid.into()).or_default(), usage_of(inode));
     }
 
-    /// Compares the users' sums, and reports everything.
-    pub fn report(mut self, state: &dyn Read, report: &mut Report) -> Result<(), Error> {
-        let mut wrong = Vec::new();
+    fn compare_users(&mut self, state: &dyn Read, report: &mut Report) -> Result<(), Error> {
+        let mut users = std::mem::take(&mut self.users);
         each(state, b"Z", |key, value| {
-            let uid = keys::first(key).unwrap_or_default();
-            let counted = self.users.remove(&uid);
+            let number = keys::first(key).unwrap_or_default();
+            let counted = users.remove(&number);
             let Some(owned) = record::<UserUsage>(report, key, value) else { return Ok(()) };
+            let found = counted.unwrap_or_default();
             // A user who owns nothing has a record only for limits.
-            if owned.usage != counted.unwrap_or_default()
-                || (counted.is_none() && owned.limits == Limits::NONE)
-            {
-                wrong.push(uid);
+            if owned.usage != found || (counted.is_none() && owned.limits == Limits::NONE) {
+                self.miscounted_user(number, &owned.usage, &found);
             }
             Ok(())
         })?;
-        let users = wrong.into_iter().chain(self.users.into_keys());
-        let users = users.map(|uid| format!("user {uid}: the recorded usage is wrong"));
-        for problem in self.problems.into_iter().chain(users) {
+        for (number, found) in users {
+            self.miscounted_user(number, &Usage::default(), &found);
+        }
+        Ok(())
+    }
+
+    /// Compares the users' sums, and reports everything with the repairs that this cluster version has.
+    pub fn report(mut self, state: &dyn Read, version: u16, report: &mut Report) -> Result<(), Error> {
+        self.compare_users(state, report)?;
+        if self.problems.is_empty() {
+            return Ok(());
+        }
+        if version < SCALED_UPKEEP {
+            if report.inodes <= MAX_RECOUNTED_INODES {
+                report.add_inconsistency(Inconsistency::Usage);
+            } else {
+                report.add_problem("the repair of the usage needs a finalized upgrade".to_owned());
+            }
+        } else if self.wrong_records.is_empty() {
+            let earlier_corrections = find::<u64>(state, keys::TALLIES)?.readable().unwrap_or_default();
+            let correction = UsageCorrection { earlier_corrections, ..self.correction };
+            report.add_inconsistency(Inconsistency::UsageTotals(Added(correction)));
+        } else {
+            // Commands update the totals along these records, so the differences stay valid only if the records are right.
+            for inconsistency in self.wrong_records {
+                report.add_inconsistency(inconsistency);
+            }
+        }
+        for problem in self.problems {
             report.add_problem(problem);
-            report.add_inconsistency(Inconsistency::Usage);
         }
         Ok(())
     }

@@ -12,9 +12,6 @@ use crate::error::Error;
 use crate::store::keys;
 use crate::store::records::{BackLink, Entry, Inode};
 
-/// The most directories in the cache of [`Climber`].
-const MAX_CACHED: usize = 1 << 18;
-
 /// Whether a directory has more names than it may.
 pub(super) fn has_extra_names(ino: Ino, inode: &Inode, names: &[EntryName]) -> bool {
     inode.kind == FileKind::Directory && names.len() > usize::from(ino != Ino::ROOT)
@@ -24,16 +21,18 @@ pub(super) fn has_extra_names(ino: Ino, inode: &Inode, names: &[EntryName]) -> b
 pub(super) struct Climber<'a> {
     names: &'a Names<'a>,
     leads_to_root: HashMap<Ino, bool>,
+    /// The cache is emptied when it has more directories.
+    max_cached: usize,
 }
 
 impl<'a> Climber<'a> {
-    pub fn new(names: &'a Names<'a>) -> Self {
-        Climber { names, leads_to_root: HashMap::new() }
+    pub fn new(names: &'a Names<'a>, max_cached: usize) -> Self {
+        Climber { names, leads_to_root: HashMap::new(), max_cached }
     }
 
     /// Reports a directory that does not lead to the root, and the cycle that it leads to instead.
     pub fn check_reachable(&mut self, ino: Ino, report: &mut Report) -> Result<(), Error> {
-        if self.leads_to_root.len() > MAX_CACHED {
+        if self.leads_to_root.len() > self.max_cached {
             self.leads_to_root.clear();
         }
         let (mut path, mut on_path, mut at) = (Vec::new(), HashSet::new(), ino);

@@ -11,6 +11,7 @@ use wire::meta::FileKind;
 use crate::bricks::replicated::truncations::add_pending;
 use crate::error::Error;
 use crate::store::layers::{self, Owner};
+use crate::store::records::GarbageCursor;
 use crate::store::{Read, keys};
 use crate::tree::replicated::inode_numbers;
 use crate::txn::{Txn, TxnResult};
@@ -70,4 +71,9 @@ pub fn collect(txn: &mut Txn<'_>, chunks: &[ChunkKey]) -> TxnResult<u64> {
         }
     }
     Ok(files)
+}
+
+/// Stores the position of the pass over all bricks, for the next leader.
+pub fn save_cursor(txn: &mut Txn<'_>, cursor: &GarbageCursor) -> TxnResult<()> {
+    txn.put(keys::GARBAGE_CURSOR.to_vec(), cursor)
 }

@@ -22,6 +22,7 @@ use crate::command::inconsistency::Inconsistency;
 use crate::command::{Op, Outcome};
 use crate::error::Error;
 use crate::store::records::{BackLink, Inode, TreeUsage, UserUsage, decode};
+use crate::store::usage::Delta;
 use crate::store::{Read, keys};
 use crate::tree::replicated::retired;
 use crate::txn::{PriorRecords, Txn, TxnResult, load};
@@ -30,36 +31,6 @@ use crate::txn::{PriorRecords, Txn, TxnResult, load};
 pub(super) const MAX_DEPTH: usize = 1 << 16;
 /// The parent of a directory's totals during a move.
 const DETACHED: Ino = Ino(0);
-
-/// A change of a total.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct Delta {
-    bytes: i64,
-    files: i64,
-    dirs: i64,
-}
-
-impl Delta {
-    /// The change that adds `usage` if `sign` is 1, or subtracts it if `sign` is -1.
-    pub(super) fn of(usage: &Usage, sign: i64) -> Delta {
-        let signed = |n: u64| sign * i64::try_from(n).unwrap_or(i64::MAX);
-        Delta { bytes: signed(usage.bytes), files: signed(usage.files), dirs: signed(usage.dirs) }
-    }
-
-    pub(super) fn plus(self, other: Delta) -> Delta {
-        Delta {
-            bytes: self.bytes.saturating_add(other.bytes),
-            files: self.files.saturating_add(other.files),
-            dirs: self.dirs.saturating_add(other.dirs),
-        }
-    }
-
-    pub(super) fn apply_to(self, usage: &mut Usage) {
-        usage.bytes = usage.bytes.saturating_add_signed(self.bytes);
-        usage.files = usage.files.saturating_add_signed(self.files);
-        usage.dirs = usage.dirs.saturating_add_signed(self.dirs);
-    }
-}
 
 /// An inode's contribution to the totals.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -95,8 +66,8 @@ struct TotalsBefore {
 
 /// Updates the totals for the current command, and rejects the command if it exceeds a quota.
 pub fn update(txn: &mut Txn<'_>, op: &Op) -> TxnResult<()> {
-    if matches!(op, Op::Repair(Inconsistency::Usage)) {
-        // That repair recounts the totals itself.
+    if matches!(op, Op::Repair(Inconsistency::Usage | Inconsistency::EntryLink(_))) {
+        // These repairs restore back links that the totals may still count.
         return Ok(());
     }
     match (apply_deltas(txn), op) {
@@ -206,7 +177,7 @@ fn before(ino: Ino, former: &PriorRecords) -> Result<Option<Counted>, Error> {
 }
 
 /// A user without usage and without a quota has no record.
-fn store_user(txn: &mut Txn<'_>, key: Vec<u8>, user: &UserUsage) -> TxnResult<()> {
+pub(super) fn store_user(txn: &mut Txn<'_>, key: Vec<u8>, user: &UserUsage) -> TxnResult<()> {
     if *user == UserUsage::default() {
         txn.delete(key);
         Ok(())
@@ -260,7 +231,7 @@ fn attach(txn: &mut Txn<'_>, ino: Ino, parent: Ino, totals_before: &mut TotalsBe
 }
 
 /// Deletes the totals of a removed directory, which was empty.
-fn forget(txn: &mut Txn<'_>, ino: Ino) -> TxnResult<()> {
+pub(super) fn forget(txn: &mut Txn<'_>, ino: Ino) -> TxnResult<()> {
     let key = keys::tree_usage(ino);
     if txn.load::<TreeUsage>(&key)?.is_some_and(|tree| tree.limits != Limits::NONE) {
         set_limited(txn, ino, false)?;

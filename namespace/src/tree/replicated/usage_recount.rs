@@ -1,16 +1,106 @@
-//! Computes the back links and the totals of [`super::usage`] from all inodes and entries, for an upgrade or a repair.
+//! Restores the back links and the totals of [`super::usage`].
+//!
+//! [`differences`] computes all of them from all inodes, which it holds in memory. It serves the upgrade of an old state,
+//! and the repair before [`wire::version::SCALED_UPKEEP`]. Later repairs touch only the records that a scan has named.
+//!
+//! 1. A correction of the totals is right whatever commands were applied since its scan, unless they have removed a
+//!    miscounted directory or have reduced a total to 0. The next scan finds what is left then
+//!    (`usage_is_corrected_after_later_changes`).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::ControlFlow;
 
 use wire::id::Ino;
-use wire::meta::{Limits, Usage};
+use wire::meta::{FileKind, Limits, Usage};
 
+use crate::command::inconsistency::{EntryLink, UsageCorrection};
 use crate::error::Error;
-use crate::store::records::{BackLink, Entry, TreeUsage, UserUsage, decode, encode};
+use crate::store::records::{BackLink, Entry, Inode, Listed, TreeUsage, UserUsage, decode, encode};
+use crate::store::usage::Delta;
 use crate::store::{Changes, Read, Write, keys};
-use crate::tree::replicated::usage::{Counted, Delta, MAX_DEPTH};
-use crate::txn::load;
+use crate::tree::replicated::usage::{Counted, MAX_DEPTH, forget, store_user};
+use crate::txn::{Txn, TxnResult, load};
+
+/// Gives an inode a back link to a position exactly if it has an entry there. Returns whether that changed a record.
+pub fn restore_link(txn: &mut Txn<'_>, EntryLink { ino, parent, cookie }: EntryLink) -> TxnResult<bool> {
+    let link = BackLink { parent, cookie };
+    let entry = match txn.load::<Listed>(&keys::listed(parent, cookie))? {
+        Some(listed) => txn.entry(parent, &listed.name)?,
+        None => None,
+    };
+    let has_entry = entry.is_some_and(|entry| entry.ino == ino && entry.cookie == cookie);
+    let is_named = has_entry && txn.load::<Inode>(&keys::inode(ino))?.is_some();
+    let newest: Option<BackLink> = txn.load(&keys::back_link(ino))?;
+    let becomes_newest = is_named && newest.is_none();
+    if becomes_newest {
+        txn.put(keys::back_link(ino), &link)?;
+    }
+    let key = keys::other_back_link(ino, link);
+    let was_other = txn.get(&key)?.is_some();
+    let is_other = is_named && newest.is_some_and(|newest| newest != link);
+    match (was_other, is_other) {
+        (false, true) => txn.put(key, &())?,
+        (true, false) => txn.delete(key),
+        _ => return Ok(becomes_newest),
+    }
+    Ok(true)
+}
+
+/// Gives a directory a usage record with its parent, or deletes the record of another inode. The totals and the quota stay
+/// as they are. Returns whether that changed the record.
+pub fn restore_record(txn: &mut Txn<'_>, ino: Ino) -> TxnResult<bool> {
+    let key = keys::tree_usage(ino);
+    let stored: Option<TreeUsage> = txn.load(&key)?;
+    let inode: Option<Inode> = txn.load(&keys::inode(ino))?;
+    if inode.is_none_or(|inode| inode.kind != FileKind::Directory || inode.nlink == 0) {
+        forget(txn, ino)?;
+        return Ok(stored.is_some());
+    }
+    let link: Option<BackLink> = txn.load(&keys::back_link(ino))?;
+    match link.map(|link| link.parent).or((ino == Ino::ROOT).then_some(ino)) {
+        Some(parent) if stored.is_none_or(|tree| tree.parent != parent) => {
+            txn.put(key, &TreeUsage { parent, ..stored.unwrap_or_default() })?;
+            Ok(true)
+        }
+        _ => Ok(false),
+    }
+}
+
+/// Adds the amounts of a correction to the totals. Returns the number of records that have changed.
+pub fn correct(txn: &mut Txn<'_>, correction: &UsageCorrection) -> TxnResult<usize> {
+    // One wrong record gives a directory and its parent opposite amounts. They must cancel before a total is cut off at 0.
+    let mut sums: BTreeMap<Ino, Delta> = BTreeMap::new();
+    for (dir, delta) in &correction.trees {
+        let mut at = *dir;
+        for _ in 0..MAX_DEPTH {
+            let Some(tree) = txn.load::<TreeUsage>(&keys::tree_usage(at))? else { break };
+            let sum = sums.entry(at).or_default();
+            *sum = sum.plus(*delta);
+            if at == Ino::ROOT {
+                break;
+            }
+            at = tree.parent;
+        }
+    }
+    let mut changed = 0;
+    for (dir, delta) in sums {
+        let key = keys::tree_usage(dir);
+        let before: TreeUsage = txn.load(&key)?.unwrap_or_default();
+        let mut tree = before;
+        delta.apply_to(&mut tree.usage);
+        changed += usize::from(tree != before);
+        txn.put(key, &tree)?;
+    }
+    for (number, delta) in &correction.users {
+        let key = keys::numbered_usage(*number);
+        let before: Option<UserUsage> = txn.load(&key)?;
+        let mut user = before.unwrap_or_default();
+        delta.apply_to(&mut user.usage);
+        store_user(txn, key.clone(), &user)?;
+        changed += usize::from(txn.load::<UserUsage>(&key)? != before);
+    }
+    Ok(changed)
+}
 
 /// Computes the totals of a state that was created without them.
 ///
