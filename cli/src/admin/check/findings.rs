@@ -39,7 +39,7 @@ fn with_path(line: &str, file: Option<Ino>, paths: &Paths) -> String {
 }
 
 /// The counts and findings of a check.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Findings {
     pub inodes: u64,
     pub entries: u64,
@@ -53,8 +53,10 @@ pub(super) struct Findings {
     pub empty: BTreeMap<Ino, u64>,
     /// The files whose reads fail.
     pub unreadable: BTreeMap<FileKey, Affected>,
-    /// The data numbers that have blocks without an intact copy.
-    pub corrupt: BTreeSet<Ino>,
+    /// The data numbers that may have unreadable data.
+    pub suspects: BTreeSet<Ino>,
+    /// The chunks with a problem that only a read shows.
+    pub wrong_content: BTreeSet<ChunkKey>,
     /// The serving chains that lack fragments.
     pub incomplete: BTreeSet<ChainId>,
     /// The number of repaired blocks in each chunk replica.
@@ -89,6 +91,32 @@ impl Findings {
         self.problems.insert(Problem { what, file: Some(file) });
     }
 
+    /// Adds the findings of another part of the check.
+    pub fn add(&mut self, other: Findings) {
+        self.inodes += other.inodes;
+        self.entries += other.entries;
+        self.chunks += other.chunks;
+        self.problems.extend(other.problems);
+        self.notes.extend(other.notes);
+        self.lost += other.lost;
+        self.empty.extend(other.empty);
+        self.unreadable.extend(other.unreadable);
+        self.suspects.extend(other.suspects);
+        self.wrong_content.extend(other.wrong_content);
+        self.incomplete.extend(other.incomplete);
+        self.repaired.extend(other.repaired);
+        self.mendable += other.mendable;
+        self.differs |= other.differs;
+        self.outdated.extend(other.outdated);
+        self.repairs_done.extend(other.repairs_done);
+    }
+
+    /// The data numbers that a further scan must examine.
+    pub fn data_numbers(&self) -> BTreeSet<Ino> {
+        let wrong = self.problems.iter().filter_map(|problem| problem.file);
+        wrong.chain(self.empty.keys().chain(&self.suspects).copied()).collect()
+    }
+
     /// The files that appear in the output.
     pub fn files(&self) -> Vec<Ino> {
         let wrong = self.problems.iter().take(MAX_LISTED).filter_map(|problem| problem.file);
@@ -117,7 +145,15 @@ impl Findings {
             Some(format!("file {} {what}, and reads of that fail{path}", file.ino))
         };
         let lost = self.empty.iter().take(MAX_LISTED).map(line);
-        self.notes.iter().cloned().chain(lost).chain(self.unreadable.iter().filter_map(unreadable)).collect()
+        let unnamed = (self.lost > 0).then(|| {
+            format!(
+                "{} of files whose names were lost in a namespace rollback, or with their records: kept until `brickyard namespace free-lost`; \
+                 `brickyard salvage` extracts them from a brick",
+                counted(self.lost, "chunk copy is", "chunk copies are")
+            )
+        });
+        let notes = unnamed.into_iter().chain(self.notes.iter().cloned());
+        notes.chain(lost).chain(self.unreadable.iter().filter_map(unreadable)).collect()
     }
 
     /// The number of files whose reads fail for a cause up to this one.

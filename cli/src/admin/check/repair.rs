@@ -19,6 +19,7 @@ use wire::map::ClusterMap;
 use wire::meta::{CheckReply, CheckRequest, ClusterRequest};
 use wire::version::Added;
 
+use super::bricks;
 use super::findings::{Findings, OutdatedReplica};
 use crate::connect::connection::Admin;
 use crate::term::{errors, show};
@@ -144,12 +145,12 @@ async fn namespace(admin: &Admin, repairs_done: &mut Repairs) -> Result<()> {
 async fn copy(admin: &Admin, map: &ClusterMap, outdated: &OutdatedReplica, repairs_done: &mut Repairs) {
     let OutdatedReplica { key, head, member, .. } = *outdated;
     let done = async {
-        let verified = admin.brick(map, head, BrickRequest::Verify { key }).await?;
+        let verified = bricks::ask(admin, map, head, BrickRequest::Verify { key }).await?;
         if !matches!(verified, BrickReply::Verified { corrupt_blocks: 0, .. }) {
             bail!("its copy has bad blocks");
         }
         let level = BrickRequest::Reconcile { chain: outdated.chain(), key, replica: member };
-        admin.brick(map, head, level).await
+        bricks::ask(admin, map, head, level).await
     };
     match done.await {
         Ok(_) => {

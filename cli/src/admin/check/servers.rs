@@ -1,37 +1,65 @@
-//! Compares the findings of all namespace servers, because any of them may become the leader.
+//! Scans all namespace servers at once and compares their findings, because any of them may become the leader.
 //!
 //! An inconsistency on only some servers is not repaired. A repair is replicated to all, and would damage the others.
 
 use std::collections::BTreeSet;
 
 use anyhow::{Result, bail};
+use futures_util::future::{join, join_all};
 use wire::meta::{CheckReply, CheckRequest, ClusterReply, ClusterRequest, ServerInfo};
 
+use super::PAUSE;
 use super::findings::{Findings, Problem};
 use crate::connect::connection::Admin;
 use crate::term::errors;
 
-/// Compares the other servers' findings with the leader's.
-pub(super) async fn compare(admin: &Admin, leader: &[String], findings: &mut Findings) -> Result<()> {
-    let members = match admin.cluster(ClusterRequest::Servers).await? {
-        ClusterReply::Servers(members) => members,
-        other => bail!("unexpected reply from the namespace: {other:?}"),
-    };
-    for member in members.iter().filter(|member| !member.leads && members.len() > 1) {
-        match admin.check_of(member.endpoint, CheckRequest::ScanLocal).await {
-            Ok(CheckReply::Scanned { problems, .. }) => {
-                record_difference(member, leader, &problems, findings)
-            }
-            Ok(other) => bail!("unexpected reply from the namespace: {other:?}"),
-            Err(error) => {
-                findings.differs = true;
-                findings.notes.insert(format!(
-                    "namespace server {:016x} at {} was not checked, so the namespace is not repaired: {}",
-                    member.id,
-                    member.endpoint,
-                    errors::one_line(&error)
-                ));
-            }
+/// The findings of the namespace. A server scans one state, so its problems are certain. Two servers can differ because
+/// one lags, so a difference counts only if a second scan finds one too.
+pub(super) async fn scan(admin: &Admin) -> Result<Findings> {
+    let mut is_second = false;
+    loop {
+        let members = match admin.cluster(ClusterRequest::Servers).await? {
+            ClusterReply::Servers(members) => members,
+            other => bail!("unexpected reply from the namespace: {other:?}"),
+        };
+        let followers: Vec<_> = members.iter().filter(|member| !member.leads && members.len() > 1).collect();
+        let local = followers.iter().map(|member| admin.check_of(member.endpoint, CheckRequest::ScanLocal));
+        let (of_leader, of_followers) = join(admin.check(CheckRequest::Scan), join_all(local)).await;
+        let CheckReply::Scanned { inodes, entries, problems, repairable } = of_leader? else {
+            bail!("unexpected reply from the namespace")
+        };
+        let mut findings = Findings { inodes, entries, mendable: repairable, ..Findings::default() };
+        for (member, reply) in followers.into_iter().zip(of_followers) {
+            compare(member, &problems, reply, &mut findings)?;
+        }
+        if findings.problems.is_empty() || is_second {
+            let of = |problem: String| Problem { what: format!("namespace: {problem}"), file: None };
+            findings.problems.extend(problems.into_iter().map(of));
+            return Ok(findings);
+        }
+        is_second = true;
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+/// Compares a follower's findings with the leader's.
+fn compare(
+    member: &ServerInfo,
+    leader: &[String],
+    reply: Result<CheckReply>,
+    findings: &mut Findings,
+) -> Result<()> {
+    match reply {
+        Ok(CheckReply::Scanned { problems, .. }) => record_difference(member, leader, &problems, findings),
+        Ok(other) => bail!("unexpected reply from the namespace: {other:?}"),
+        Err(error) => {
+            findings.differs = true;
+            findings.notes.insert(format!(
+                "namespace server {:016x} at {} was not checked, so the namespace is not repaired: {}",
+                member.id,
+                member.endpoint,
+                errors::one_line(&error)
+            ));
         }
     }
     Ok(())
@@ -80,6 +108,7 @@ mod tests {
             leads: false,
             last_log_index: None,
             down: None,
+            disk: None.into(),
         };
         let leader =
             ["directory 7: size 9, 2 entries".to_owned(), "counted inodes (4), found (5)".to_owned()];
