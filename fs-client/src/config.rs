@@ -43,9 +43,11 @@ pub struct ClientConfig {
     /// How soon the namespace may evict the session when it is unresponsive. Default [`SessionClass::Standard`].
     pub class: SessionClass,
     /// How long the client retries an operation before it fails with an I/O error. Time that the first attempt spends
-    /// queued behind transfers that make progress does not count. Default 60 s.
+    /// queued behind transfers that make progress does not count. The time begins again whenever a server that the
+    /// operation waits for shows that it is overloaded. Default 60 s.
     pub deadline: Duration,
-    /// The timeout of one attempt. It triples for an attempt that moves a MiB. Default 10 s.
+    /// The timeout of one attempt. It triples for a write, a commit and the read of a MiB. A commit that times out
+    /// gets two more attempts, each three times as long as the one before. Default 10 s.
     pub attempt_timeout: Duration,
     /// The limit on buffered and in-flight bytes that the bricks have not acknowledged, over all files. Writers block
     /// beyond it. At least 2 MiB. Default 64 MiB.

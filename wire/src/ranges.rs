@@ -115,6 +115,24 @@ impl Ranges {
     }
 }
 
+/// What the writes of one client have done to the [known holes](crate::meta::Attr::known_holes) of a file. The default
+/// leaves none of them.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct HoleChanges {
+    /// Bytes that no unflushed write has touched, whatever its outcome was.
+    pub untouched: Ranges,
+    /// Bytes that the bricks have durably made a hole.
+    pub punched: Ranges,
+}
+
+impl HoleChanges {
+    /// The holes of a file after these writes, which have extended it by the bytes of `growth`.
+    pub fn applied_to(&self, holes: &Ranges, growth: Range<u64>) -> Ranges {
+        let candidates = holes.iter().chain(self.punched.parts_of(0..growth.end)).chain([growth]);
+        candidates.flat_map(|hole| self.untouched.parts_of(hole)).collect()
+    }
+}
+
 impl Extend<Range<u64>> for Ranges {
     fn extend<I: IntoIterator<Item = Range<u64>>>(&mut self, ranges: I) {
         ranges.into_iter().for_each(|range| self.insert(range));

@@ -20,6 +20,7 @@ use wire::status::Status;
 use wire::version::Added;
 
 pub const CHUNK_BYTES: u32 = 1 << 20;
+pub const OVERLOADED: Status = Status::Overloaded(Added(()));
 
 /// What a brick is made to do with a call.
 #[derive(Clone, Copy, Debug)]

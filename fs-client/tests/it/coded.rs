@@ -1,6 +1,6 @@
 //! Reads and writes of erasure-coded files.
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use wire::id::BrickId;
 use wire::map::ReplicaState;
 use wire::status::Status;
 
-use crate::bricks::Fault;
+use crate::bricks::{Fault, OVERLOADED};
 use crate::cluster::{read_write, until};
 use crate::coded_pool::{Bed, CODED_BRICKS, Damage, PIECE, take_down};
 use crate::operations::{content, create, write_synced};
@@ -178,6 +178,27 @@ async fn silent_brick_is_bypassed_after_a_second() {
         bed.expect(5, 100).await;
         assert_eq!(begun.elapsed().as_secs(), seconds);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn overloaded_group_gets_no_decodes() {
+    let bed = Bed::coded(SIZE, PIECE).await;
+    bed.cluster.world.fault(|brick, _| (brick.0 == 3).then_some(Fault::Refuse(OVERLOADED)));
+    bed.expect(5, 100).await;
+    assert_eq!(bed.client.metrics().degraded_reads, 1, "one overloaded brick is bypassed");
+
+    let decodes = Arc::new(AtomicU64::new(0));
+    let counted = decodes.clone();
+    bed.cluster.world.fault(move |brick, _| {
+        counted.fetch_add((brick.0 != 3).into(), Ordering::SeqCst);
+        Some(Fault::Refuse(OVERLOADED))
+    });
+    let overload = async {
+        tokio::time::sleep(Duration::from_secs(28)).await;
+        bed.cluster.world.heal();
+    };
+    tokio::join!(bed.expect(5, 100), overload);
+    assert!(decodes.load(Ordering::SeqCst) <= 3 * 5, "the other five bricks are asked once in 10 s");
 }
 
 #[tokio::test(start_paused = true)]

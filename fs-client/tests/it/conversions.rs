@@ -12,14 +12,15 @@ use wire::id::{BrickId, SessionId};
 use wire::job::{JobOutcome, PruneTask, Task};
 use wire::layer::{Placement, RETIRED_LAYER_LIFETIME};
 use wire::ranges::Ranges;
-use wire::version::{Added, LEAN_LAYERS};
+use wire::rate_limit::BackgroundRate;
+use wire::version::{Added, LEAN_LAYERS, ORDERS};
 
 use crate::cluster::{pattern, until};
 use crate::coded_pool::{
     Bed, CODED_BRICKS, PIECE, SPARE, WORKER, cluster_with_pools, coded, elsewhere, take_down,
 };
 use crate::layers::Scene;
-use crate::operations::{content, create};
+use crate::operations::{content, create, write_synced};
 
 /// Converts one layer of the live file or all of them, and takes up to two bricks down.
 async fn convert_at_random(scene: &mut Scene) {
@@ -137,6 +138,39 @@ async fn conversion_keeps_to_the_copy_rate() {
     let (task, begun) = (bed.to_coded(PIECE).await, Instant::now());
     bed.cluster.namespace.convert(WORKER, &task).await;
     assert_eq!(begun.elapsed().as_secs_f64().round(), 8.0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn jobs_follow_the_background_limit() {
+    let bed = Bed::new(16 * PIECE, u64::MAX).await;
+    let namespace = &bed.cluster.namespace;
+    let world = &bed.cluster.world;
+    let set_rate = |rate| {
+        world.map.send_modify(|map| {
+            map.raise_version(ORDERS);
+            map.epoch.0 += 1;
+            *map.background = rate;
+        });
+    };
+    let pruned = create(&bed.client, "pruned").await.ino();
+    write_synced(&bed.client, pruned, 0, &pattern(2, PIECE)).await;
+    let prune =
+        PruneTask { data: pruned, layout: namespace.attr_of(pruned).layout, hidden: (0..BLOCK).into() };
+    let tasks = [Task::Convert(bed.to_coded(PIECE).await), Task::Prune(Added(prune))];
+    set_rate(BackgroundRate::Paused);
+    sleep(Duration::from_secs(1)).await;
+    let changes = world.changes.load(Ordering::SeqCst);
+    let jobs = tasks.map(|task| namespace.start_job(WORKER, task));
+    sleep(Duration::from_secs(100)).await;
+    assert_eq!(world.changes.load(Ordering::SeqCst), changes);
+    let reports = || jobs.map(|id| namespace.report_of(id));
+    assert_eq!(reports(), [Some(JobOutcome::Running { copied_bytes: 0 }), None]);
+
+    set_rate(BackgroundRate::Limited { bytes_per_second: PIECE as u64 });
+    let begun = Instant::now();
+    until("both jobs", || reports().iter().all(|report| matches!(report, Some(JobOutcome::Done { .. }))))
+        .await;
+    assert_eq!(begun.elapsed().as_secs_f64().round(), 17.0, "the pruned chunk counts as one piece");
 }
 
 #[tokio::test(start_paused = true)]

@@ -12,6 +12,7 @@ use rustix::fs::{Mode, OFlags, openat};
 use rustix::io::Errno;
 use wire::id::Ino;
 use wire::meta::{AttrChanges, FsRequest, MAX_INLINE_BYTES, MAX_UNFLUSHED_STEPS, Name, NewInode};
+use wire::status::{FsError, Status};
 
 use crate::cluster::{Cluster, pattern, read_write, until};
 use crate::fuse::{Mounted, config, mounted_with};
@@ -49,6 +50,40 @@ async fn until_owned(m: &Mounted, dir: &'static str) -> u64 {
         made
     })
     .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn full_namespace_rejects_delegated_creates_and_takes_removals() {
+    let Some(m) = mounted(SessionClass::Standard).await else { return };
+    m.run(|root| fs::create_dir(root.join("dir")).unwrap()).await;
+    until_owned(&m, "dir").await;
+    m.run(|root| {
+        for name in ["dir/tree/a", "dir/tree/b", "dir/tree/c", "dir/tree/d"] {
+            fs::create_dir_all(root.join(name)).unwrap();
+            File::create_new(root.join(name).join("file")).unwrap();
+        }
+    })
+    .await;
+    let namespace = &m.cluster.namespace;
+    *namespace.refused.lock().unwrap() = Some((FsRequest::adds_to_state, Status::Fs(FsError::NoSpace)));
+    namespace.report_free_percent(2).await;
+    m.run(|root| {
+        let dir = root.join("dir");
+        let creates = [
+            File::create_new(dir.join("new")).map(drop),
+            fs::create_dir(dir.join("new")),
+            std::os::unix::fs::symlink("target", dir.join("new")),
+            fs::hard_link(dir.join("tree/a/file"), dir.join("new")),
+        ];
+        for created in creates {
+            assert_eq!(Errno::from_io_error(&created.unwrap_err()), Some(Errno::NOSPC));
+        }
+    })
+    .await;
+    let existing = m.client.create_path(b"dir/tree/a/file", 0o600, read_write()).await.unwrap();
+    m.client.release(existing).await.unwrap();
+    m.run(|root| fs::remove_dir_all(root.join("dir")).unwrap()).await;
+    m.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,15 +1,19 @@
 //! Lost data gives an error, and a hole never does.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use brickyard_fs_client::{Client, Error, FallocateMode, File, OpenOptions};
 use wire::brick::{BrickRequest, WriteOp};
-use wire::id::{Ino, MapEpoch};
+use wire::id::{ChainId, Ino, MapEpoch};
 use wire::map::Epochs;
+use wire::ranges::Ranges;
+use wire::status::{FsError, Status};
 use wire::version::LOSS_DETECTION;
 
-use crate::cluster::{Cluster, pattern, until};
-use crate::operations::create;
+use crate::cluster::{Cluster, FIRST, pattern, until};
+use crate::holds::is_flush;
+use crate::operations::{content, create, resize};
 
 const MIB: u64 = 1 << 20;
 
@@ -117,4 +121,115 @@ async fn outdated_chain_serves_only_unchanged_files() {
     assert!(is_lost(&reader, changed.ino(), 0).await);
     until("the writer has the map", || !writer.map().missed.gaps.is_empty()).await;
     assert!(matches!(writer.write_at(&changed, 0, b"more").await, Err(Error::Lost { .. })));
+}
+
+/// Loses the chain of one chunk of a file. A file's next two chunks are on other chains.
+async fn lose_chain_of(cluster: &Cluster, ino: Ino, index: u64, clients: [&Client; 2]) {
+    let layout = cluster.namespace.attr_of(ino).layout;
+    let id: ChainId = layout.chain(&cluster.world.map.borrow(), index).unwrap();
+    cluster.world.map.send_modify(|map| {
+        map.epoch.0 += 1;
+        map.chains.get_mut(&id).unwrap().members.clear();
+        map.chains.get_mut(&id).unwrap().epoch.0 += 1;
+        map.verify().unwrap();
+    });
+    until("the clients have the map", || clients.iter().all(|client| client.map().is_lost(id))).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn hole_on_a_lost_chain_reads_as_zeros() {
+    let cluster = start().await;
+    let writer = cluster.client().await;
+    let reader = cluster.client().await;
+    // The chunks 1, 4 and 7 share a chain. They are skipped, punched, and added by a truncation.
+    let file = written(&writer, "sparse", &[0, 2 * MIB, 4 * MIB, 5 * MIB]).await;
+    writer.fallocate(&file, FallocateMode::PunchHole, 4 * MIB, MIB).await.unwrap();
+    writer.fsync(&file).await.unwrap();
+    resize(&writer, file.ino(), 8 * MIB).await.unwrap();
+    let expected = content(&writer, file.ino()).await;
+    lose_chain_of(&cluster, file.ino(), 1, [&writer, &reader]).await;
+
+    assert!(content(&reader, file.ino()).await == expected);
+    let opened = reader.open(file.ino(), OpenOptions::read_only()).await.unwrap();
+    assert_eq!(reader.seek_hole(&opened, 0).await.unwrap(), MIB);
+    assert_eq!(reader.seek_data(&opened, MIB).await.unwrap(), 2 * MIB);
+    assert!(matches!(reader.seek_data(&opened, 6 * MIB).await, Err(Error::NoData)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn hole_on_an_outdated_chain_reads_as_zeros() {
+    let cluster = start().await;
+    let writer = cluster.client().await;
+    let file = written(&writer, "sparse", &[0, 2 * MIB]).await;
+    cluster.world.map.send_modify(|map| {
+        let gap = Epochs { first: map.epoch, last: MapEpoch(map.epoch.0 + 1) };
+        map.missed.gaps = map.chains.keys().map(|chain| (*chain, vec![gap])).collect();
+        map.epoch = gap.last;
+    });
+    let reader = cluster.client().await;
+    for (offset, expected) in [(MIB - 1, true), (MIB, false), (2 * MIB - 1, true)] {
+        assert_eq!(is_lost(&reader, file.ino(), offset).await, expected, "at {offset}");
+    }
+}
+
+/// How the range of a committed write fails to reach the inode, or reaches it.
+#[derive(Debug, Clone, Copy)]
+enum Afterwards {
+    Flush,
+    RejectedFlush,
+    Partition,
+    Eviction,
+}
+
+#[tokio::test(start_paused = true)]
+async fn written_hole_on_a_lost_chain_fails() {
+    use Afterwards::{Eviction, Flush, Partition, RejectedFlush};
+    for afterwards in [Flush, RejectedFlush, Partition, Eviction] {
+        let cluster = start().await;
+        let writer = cluster.patient_client(0).await;
+        let other = cluster.client().await;
+        let file = written(&writer, "sparse", &[0, 2 * MIB]).await;
+        writer.write_at(&file, MIB + 8192, b"data").await.unwrap();
+        if matches!(afterwards, Flush) {
+            writer.fsync(&file).await.unwrap();
+        } else {
+            *cluster.namespace.refused.lock().unwrap() = Some((is_flush, Status::Fs(FsError::NoSpace)));
+            writer.fsync(&file).await.unwrap_err();
+        }
+        lose_chain_of(&cluster, file.ino(), 1, [&writer, &other]).await;
+        if matches!(afterwards, Partition | Eviction) {
+            cluster.namespace.partition(FIRST);
+        }
+        if matches!(afterwards, Eviction) {
+            cluster.namespace.expire_session(FIRST);
+        }
+        let reader = if matches!(afterwards, RejectedFlush) { &writer } else { &other };
+        assert!(is_lost(reader, file.ino(), MIB + 8192).await, "{afterwards:?}");
+        let knows_the_rest = matches!(afterwards, Flush | RejectedFlush);
+        assert_eq!(is_lost(reader, file.ino(), MIB).await, !knows_the_rest, "{afterwards:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn scattered_writes_and_clones_leave_no_data_in_a_known_hole() {
+    let cluster = start().await;
+    let client = cluster.client().await;
+    let source = written(&client, "source", &[0]).await;
+    let file = create(&client, "file").await;
+    resize(&client, file.ino(), 8 * MIB).await.unwrap();
+    assert_eq!(client.copy_range(&source, 0, &file, 0, MIB).await.unwrap(), MIB);
+    assert!(cluster.world.clones.load(Ordering::SeqCst) > 0);
+    let mut data = Ranges::from(0..MIB);
+    // They are more ranges than a flush has.
+    for offset in (0..200).map(|nth| 2 * MIB + nth * 10_000) {
+        client.write_at(&file, offset, b"data").await.unwrap();
+        data.insert(offset..offset + 4);
+    }
+    client.fsync(&file).await.unwrap();
+    let holes = cluster.namespace.attr_of(file.ino()).known_holes;
+    assert!(data.iter().all(|range| !holes.overlaps(range)), "{holes:?}");
+    assert!(
+        holes.gaps_in(MIB..2 * MIB).is_empty() && holes.gaps_in(4 * MIB..8 * MIB).is_empty(),
+        "{holes:?}"
+    );
 }

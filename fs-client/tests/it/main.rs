@@ -34,6 +34,7 @@ mod locks;
 mod losses;
 mod lost_leases;
 mod model;
+mod overload;
 mod pools;
 mod rebuilds;
 mod replays;

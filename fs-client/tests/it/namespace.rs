@@ -9,15 +9,16 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 use wire::id::{Ino, SessionId};
 use wire::meta::{
-    Access, Attr, ClusterReply, ClusterRequest, FsRequest, LeaseRequest, LockRecall, MetaCall, MetaProtocol,
-    MetaReply, MetaRequest, SessionGrant, WriteMode,
+    Access, Attr, ClockReading, ClusterReply, ClusterRequest, FsReply, FsRequest, LeaseRequest, LockRecall,
+    MetaCall, MetaProtocol, MetaReply, MetaRequest, RenewalNews, ServerDisk, ServerInfo, SessionGrant,
+    Timestamp, WriteMode,
 };
 use wire::net::typed::TypedHandler;
 use wire::net::{BoxFuture, Peer};
 use wire::status::Status;
 
-use crate::bricks::World;
-use crate::cluster::until;
+use crate::bricks::{OVERLOADED, World};
+use crate::cluster::{NAMESPACE, until};
 use crate::holds::{Hold, Holds, IsCall, Stage, is_release};
 use crate::namespace_recalls::Questions;
 use crate::namespace_state::{Answer, Inner};
@@ -60,6 +61,13 @@ pub struct FakeNamespace {
     pub refills: Mutex<Vec<wire::id::ChainId>>,
     /// Asks clients to tell what they have open.
     pub tell_open: AtomicU64,
+    /// The disk that renewals report, if any.
+    disk: Mutex<Option<ServerDisk>>,
+    renewals: AtomicU64,
+    /// When a client has last reported that overload delays a recall.
+    overload_reported: Mutex<Option<Instant>>,
+    /// How often clients have reported a brick as unreachable.
+    pub suspicions: AtomicU64,
     holds: Holds,
     pub questions: Mutex<Questions>,
     /// See [`FakeNamespace::partition`].
@@ -94,6 +102,10 @@ impl FakeNamespace {
             refused_ends: AtomicU64::new(0),
             refills: Mutex::default(),
             tell_open: AtomicU64::new(0),
+            disk: Mutex::default(),
+            overload_reported: Mutex::default(),
+            renewals: AtomicU64::new(0),
+            suspicions: AtomicU64::new(0),
             holds: Holds::default(),
             questions: Mutex::default(),
             partitioned: Mutex::default(),
@@ -102,6 +114,30 @@ impl FakeNamespace {
             log: Mutex::default(),
             told: Mutex::default(),
         }
+    }
+
+    /// Returns when the clients have learned that so many percent of the namespace's disk are free.
+    pub async fn report_free_percent(&self, percent: u64) {
+        let disk = ServerDisk { total_bytes: 100 << 30, free_bytes: percent << 30, ..ServerDisk::default() };
+        *self.disk.lock().unwrap() = Some(disk);
+        // Each client sends a renewal only after it has handled the previous reply.
+        let renewed = self.renewals.load(Ordering::SeqCst) + 3 * self.sessions() as u64;
+        until("the renewals", || self.renewals.load(Ordering::SeqCst) >= renewed).await;
+    }
+
+    fn news(&self) -> Option<RenewalNews> {
+        let disk = (*self.disk.lock().unwrap())?;
+        let server = ServerInfo {
+            id: 1,
+            endpoint: NAMESPACE,
+            votes: true,
+            leads: true,
+            last_log_index: None,
+            down: None,
+            disk: Some(disk).into(),
+        };
+        let now = Timestamp::now();
+        Some(RenewalNews { clock: ClockReading { time: now, system: now }, servers: vec![server] })
     }
 
     /// Ends every session.
@@ -282,7 +318,15 @@ impl FakeNamespace {
             self.questions.lock().unwrap().answers.extend(answers.iter().copied());
             self.changed.notify_waiters();
         }
-        let answer = self.after_recalls(call, request).await;
+        if matches!(request, FsRequest::ReportOverload(_)) {
+            *self.overload_reported.lock().unwrap() = Some(Instant::now());
+            return Ok(FsReply::Done);
+        }
+        let mut answer = self.after_recalls(call, request).await;
+        let reported = *self.overload_reported.lock().unwrap();
+        if answer == Err(Status::Busy) && reported.is_some_and(|at| at.elapsed() < Duration::from_secs(10)) {
+            answer = Err(OVERLOADED);
+        }
         self.holds.pass(Stage::Reply, request).await;
         if matches!(request, FsRequest::AwaitLock { .. }) {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -316,11 +360,12 @@ impl FakeNamespace {
                     *self.told.lock().unwrap() = open.clone();
                 }
                 let map = self.world.map.borrow().epoch;
+                self.renewals.fetch_add(1, Ordering::SeqCst);
                 Ok(ClusterReply::Renewed {
                     map,
                     send_open_files: take_one(&self.tell_open),
                     has_space: true,
-                    news: None.into(),
+                    news: self.news().into(),
                 })
             }
             ClusterRequest::GetMap { after, wait_ms } => {
@@ -353,6 +398,10 @@ impl FakeNamespace {
                     }
                 }
                 Ok(ClusterReply::Map(self.world.map.borrow().clone()))
+            }
+            ClusterRequest::Suspect { .. } => {
+                self.suspicions.fetch_add(1, Ordering::SeqCst);
+                Ok(ClusterReply::Done)
             }
             ClusterRequest::RefillChain(chain) => {
                 self.refills.lock().unwrap().push(chain.0);

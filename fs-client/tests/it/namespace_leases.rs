@@ -8,6 +8,7 @@ use wire::meta::{
     MAX_INLINE_BYTES, Storage, WriteMode, Written,
 };
 use wire::status::{FsError, Status};
+use wire::version::LOSS_DETECTION;
 
 use crate::bricks::World;
 use crate::namespace_state::{Answer, Inner, Node};
@@ -36,6 +37,10 @@ impl Node {
             None => {}
         }
         attr.data.remove(size..u64::MAX);
+        attr.known_holes.remove(size..u64::MAX);
+        if !attr.kept && world.map.borrow().version() >= LOSS_DETECTION {
+            attr.known_holes.insert(attr.size..size);
+        }
         (attr.size, attr.mtime) = (size, attr.ctime);
         self.lease.versions.truncations += 1;
     }
@@ -145,6 +150,7 @@ impl Inner {
         let mut leased = Vec::new();
         for node in self.nodes.values_mut().filter(|node| node.lease.grants.contains_key(&session)) {
             node.has_dirty_tail = true;
+            node.attr.known_holes = Default::default();
             leased.push(node.attr.ino);
         }
         leased.into_iter().for_each(|ino| self.release(world, session, ino));
@@ -197,7 +203,7 @@ impl Inner {
     }
 
     fn flush(&mut self, world: &World, session: SessionId, flush: &Flush) -> Answer {
-        let Flush { ino, grant, ref storage, written, ref data, then, release } = *flush;
+        let Flush { ino, grant, ref storage, written, ref data, ref holes, then, release } = *flush;
         let (now, declines_inline) = (self.now(), self.declines_inline);
         let node = self.node(ino)?;
         if then.is_some() && node.flags().any() {
@@ -225,6 +231,10 @@ impl Inner {
             let allocated_delta_bytes = if attr.kept { 0 } else { written.allocated_delta_bytes };
             attr.written = world.map.borrow().written_now(&attr.plain_layer(), attr.size).into();
             attr.data.extend(data.iter());
+            if !attr.kept {
+                attr.known_holes =
+                    holes.applied_to(&attr.known_holes, attr.size..attr.size.max(written.end)).into();
+            }
             Written { mtime, allocated_delta_bytes, ..written }.apply_to(attr);
         }
         if let Some(then) = then {

@@ -143,6 +143,7 @@ impl Inner {
             layered: false.into(),
             is_volume: false.into(),
             data: Default::default(),
+            known_holes: Default::default(),
             written: Default::default(),
         };
         self.nodes.insert(

@@ -10,7 +10,7 @@ use wire::id::{BootId, BrickId, Ino, PoolId, StoreId};
 use wire::map::{ClusterMap, Epochs};
 use wire::meta::*;
 use wire::net::Endpoint;
-use wire::ranges::Ranges;
+use wire::ranges::{HoleChanges, Ranges};
 use wire::version::{Added, LOSS_DETECTION};
 
 use crate::harness::{ROOT, World, registration, written};
@@ -46,8 +46,9 @@ fn replace(world: &mut World, id: u32) {
 fn write(world: &mut World, ino: Ino, data: Ranges) -> Attr {
     let end = data.iter().last().map_or(0, |last| last.end);
     let written = written(end, Timestamp::default());
+    let holes = HoleChanges { untouched: data.complement(0..u64::MAX), punched: Ranges::default() }.into();
     world.acquire(ino);
-    world.flush(ino, |empty| Flush { written, data: data.into(), release: true, ..empty }).attr
+    world.flush(ino, |empty| Flush { written, data: data.into(), holes, release: true, ..empty }).attr
 }
 
 fn are_lost(before: &ClusterMap, world: &World) -> bool {
@@ -176,6 +177,51 @@ fn known_data_follows_truncations_holes_and_clones() {
     let clone = world.file(ROOT, "clone");
     world.fs(clone_file(file, None, clone, 13_000)).unwrap();
     assert_eq!(*world.attr(clone).data, Ranges::from_iter([0..4096, 12_288..13_000]));
+}
+
+#[test]
+fn known_holes_follow_writes_truncations_and_clones() {
+    let (mut world, _) = pair();
+    let file = world.file(ROOT, "file");
+    assert_eq!(
+        *write(&mut world, file, Ranges::from_iter([0..100, 900..1000])).known_holes,
+        (100..900).into()
+    );
+    assert_eq!(*world.set_size(file, 2000).known_holes, Ranges::from_iter([100..900, 1000..2000]));
+    assert_eq!(*world.set_size(file, 800).known_holes, (100..800).into());
+    assert_eq!(
+        *write(&mut world, file, (200..300).into()).known_holes,
+        Ranges::from_iter([100..200, 300..800])
+    );
+
+    let clone = world.file(ROOT, "clone");
+    world.fs(clone_file(file, None, clone, 400)).unwrap();
+    assert_eq!(*world.attr(clone).known_holes, Ranges::from_iter([100..200, 300..400]));
+
+    // The file forgets the shortest holes, although it forgets data too.
+    let many: Ranges = (0..40).map(|nth| 1000 + nth * 100..1010 + nth * 100).collect();
+    let holes = write(&mut world, file, many.clone()).known_holes;
+    assert_eq!(holes.len(), Attr::MAX_KNOWN_HOLES);
+    assert!(holes.overlaps(300..1000) && many.iter().all(|data| !holes.overlaps(data)));
+
+    // A client that has not seen the finalization yet does not say where it has written.
+    world.acquire(file);
+    let written = written(10_000, Timestamp::default());
+    assert!(world.flush(file, |empty| Flush { written, release: true, ..empty }).attr.known_holes.is_empty());
+}
+
+#[test]
+fn lost_writer_leaves_no_known_hole() {
+    let (mut world, _) = pair();
+    let [released, leased] = ["released", "leased"].map(|name| world.file(ROOT, name));
+    for file in [released, leased] {
+        write(&mut world, file, (900..1000).into());
+    }
+    world.acquire(leased);
+    let session = world.session;
+    world.op(Op::EndSession { session, clean: false }).unwrap();
+    assert_eq!(*world.attr(released).known_holes, (0..900).into());
+    assert!(world.attr(leased).known_holes.is_empty());
 }
 
 #[test]

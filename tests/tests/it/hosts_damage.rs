@@ -1,5 +1,6 @@
 //! Seeded failures past the tolerance of a replicated and a coded pool, with snapshots and clones. After each one, every
-//! read is right or fails, `check` names exactly the files that fail, and the cluster is not healthy while one does.
+//! read is right or fails, and no known hole fails. `check` names exactly the files that fail, and the cluster is not
+//! healthy while one does.
 
 mod model;
 

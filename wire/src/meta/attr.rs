@@ -156,6 +156,9 @@ pub struct Attr {
     /// Bytes that the bricks have committed, in any layer. If one of them is absent, it is lost. Any other absent byte
     /// is a hole. The set has at most [`MAX_DATA_RANGES`], and lacks what older releases have written.
     pub data: Since<5, Ranges>,
+    /// Bytes in which no flushed write has left data. They read as zeros even if their chain is lost, unless a client
+    /// may have written them under its present lease. The set has at most [`Attr::MAX_KNOWN_HOLES`], and may lack holes.
+    pub known_holes: Since<5, Ranges>,
     /// The [`Layer::written`] of a file that is not layered.
     pub written: Since<5, Epochs>,
 }
@@ -164,6 +167,9 @@ pub struct Attr {
 pub const MAX_DATA_RANGES: usize = 16;
 
 impl Attr {
+    /// The most ranges in [`Attr::known_holes`]. With more, a page of directory entries could exceed a frame.
+    pub const MAX_KNOWN_HOLES: usize = 12;
+
     /// The only layer of a file that is not layered.
     pub fn plain_layer(&self) -> Layer {
         Layer { written: self.written, ..Layer::base(self.ino, self.layout) }

@@ -1,6 +1,7 @@
 //! Names the files whose reads fail, in the live tree and in snapshots. It follows the rules of the client's reads.
 //!
-//! 1. Damage that a higher layer or a truncation hides names no file (`tests`: `losses_are_errors_and_are_named`).
+//! 1. Damage that a higher layer or a truncation hides, or that lies in a known hole, names no file (`tests`:
+//!    `losses_are_errors_and_are_named`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -176,6 +177,7 @@ impl Judge<'_> {
             size: summary.size,
             truncations: 0,
             data: Ranges::default(),
+            known_holes: Ranges::default(),
             layers: vec![summary.layer()],
         });
         Ok(files.collect())
@@ -185,7 +187,7 @@ impl Judge<'_> {
     async fn cause(&self, file: &FileVersion) -> Result<Option<Cause>> {
         for cause in [Cause::GivenUp, Cause::Outdated, Cause::Absent, Cause::Corrupt, Cause::Unavailable] {
             let applies = match cause {
-                Cause::Outdated => shown(file).any(|(layer, end)| self.map.has_outdated(layer, end)),
+                Cause::Outdated => shown(file).any(|(layer, end)| self.is_outdated(file, layer, end)),
                 Cause::Absent => self.lacks_known_data(file).await?,
                 Cause::GivenUp | Cause::Corrupt | Cause::Unavailable => {
                     self.shows_unreadable(file, cause).await?
@@ -198,13 +200,25 @@ impl Judge<'_> {
         Ok(None)
     }
 
+    /// Whether a read outside the known holes meets a chunk of this layer on a chain that has missed its writes.
+    fn is_outdated(&self, file: &FileVersion, layer: &Layer, end: u64) -> bool {
+        let Placement::Replicated(layout) = layer.placement else { return false };
+        // The client fails all of a chunk in which the layer is visible.
+        let end = end.next_multiple_of(layout.chunk_bytes.max(1).into()).min(file.size);
+        let parts = file.known_holes.gaps_in(0..end);
+        let mut chains = parts.into_iter().flat_map(|part| layout.chains_of(self.map, part));
+        chains.any(|chain| self.map.is_outdated(chain, *layer.written))
+    }
+
     /// Rule 1.
     async fn shows_unreadable(&self, file: &FileVersion, cause: Cause) -> Result<bool> {
         for (depth, (layer, end)) in shown(file).enumerate() {
             let Some(suspect) = self.damage.suspects.get(&layer.data) else { continue };
             for range in self.damage.unreadable(self.map, suspect, end, cause) {
-                if !self.is_covered(file, depth, range).await? {
-                    return Ok(true);
+                for part in file.known_holes.gaps_in(range) {
+                    if !self.is_covered(file, depth, part).await? {
+                        return Ok(true);
+                    }
                 }
             }
         }

@@ -182,6 +182,7 @@ impl Client {
                 && self.files.keeps_known_data(&from.inode, known.truncations).await.is_ok_and(|keeps| keeps);
             self.change_cache((to, &turn), |state, now| {
                 state.writeback.modify(span.to + span.len, delta, now);
+                state.writeback.holes.touch(span.to..span.to + span.len);
                 if is_known && state.writeback.losses() == losses {
                     let moved = |at: u64| at - span.from + span.to;
                     state

@@ -168,6 +168,11 @@ impl Client {
                     Err(Error::Fs(FsError::Exists) | Error::InDoubt) if !exclusive => {
                         guards::in_session(self.rpc().session.id())?
                     }
+                    // A namespace without space rejects a create even if the file exists.
+                    Err(full @ Error::Fs(FsError::NoSpace)) if !exclusive => {
+                        let opened = self.open_existing((parent, &name), options).await;
+                        return opened.map_err(|error| if error.is_gone() { full } else { error });
+                    }
                     created => return created,
                 }
                 match self.open_existing((parent, &name), options).await {

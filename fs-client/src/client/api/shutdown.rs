@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::Client;
+use crate::client::rpc::Service;
 use crate::error::Error;
 
 impl Client {
@@ -69,7 +70,9 @@ impl Client {
             if let Ok(result) = timeout(patience, &mut sync).await {
                 return result;
             }
-            if std::mem::replace(&mut left, self.work_left()) <= left {
+            let is_overloaded = |service| self.rpc().overloads.is_recent(service, patience);
+            let has_advanced = std::mem::replace(&mut left, self.work_left()) > left;
+            if !(has_advanced || is_overloaded(Service::AnyBrick) || is_overloaded(Service::Namespace)) {
                 break;
             }
         }

@@ -6,19 +6,18 @@
 //! 2. The flush follows the commit (`no_size_or_mtime_is_stored_before_the_commit`).
 //! 3. A file waits only for the bricks that have its data (`a_hung_brick_delays_no_other_file`).
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::{Instant, timeout};
 use wire::durability::{Holders, Verdict};
-use wire::map::ClusterMap;
+use wire::map::{Chain, ClusterMap};
 use wire::status::FsError;
 
 use super::Files;
 use super::inode::{Inode, State};
-use crate::client::rpc::Urgency;
+use crate::client::rpc::{Retry, Urgency};
 use crate::client::writeback::Barrier;
 use crate::error::Error;
 
@@ -124,12 +123,12 @@ impl Files {
     ) -> Result<(), Error> {
         let _wait = wire::trace::wait("commit");
         let mut retry = self.rpc.retry();
-        // The last round may end at the deadline, before a brick says again that it is full.
+        // The last round may fail for another reason, before a brick says again that it is full.
         let mut is_full = false;
         loop {
             self.until_sent(inode, barrier).await?;
             let epoch = self.rpc.map().epoch;
-            match self.commit_round((inode, barrier), urgency, retry.deadline()).await {
+            match self.commit_round((inode, barrier), urgency, &mut retry).await {
                 Round::Durable => return Ok(()),
                 Round::Again if Instant::now() < retry.deadline() => is_full = false,
                 Round::Again => {
@@ -150,16 +149,10 @@ impl Files {
         self: &Arc<Self>,
         (inode, barrier): (&Arc<Inode>, &Barrier),
         urgency: Urgency,
-        deadline: Instant,
+        retry: &mut Retry<'_>,
     ) -> Round {
         let round = inode.state().writeback.uncommitted(barrier);
-        let bricks = round
-            .holders
-            .iter()
-            .flat_map(|holders| holders.replicas.iter())
-            .map(|holder| holder.brick)
-            .collect();
-        let commits = self.rpc.commit_with(urgency, bricks, deadline).await;
+        let commits = self.rpc.commit(&round.holders, urgency, retry).await;
         let is_durable = self.update(inode, |state| {
             state.writeback.committed(&round, |holders| commits.judge(holders));
             state.writeback.has_committed(barrier)
@@ -187,10 +180,8 @@ impl Files {
         loop {
             let (map, attr) = (self.rpc.map(), inode.state().stored.attr.clone());
             let chains = attr.layout.chains_of(&map, 0..attr.size).filter_map(|id| map.chains.get(&id));
-            let bricks: BTreeSet<_> = chains
-                .flat_map(|chain| chain.serving().chain(chain.syncing()).chain(chain.leaving()))
-                .collect();
-            let commits = self.rpc.commit(bricks, retry.deadline()).await;
+            let replicas: Vec<Holders> = chains.map(|chain| replicas_in_sync(&map, chain)).collect();
+            let commits = self.rpc.commit(&replicas, Urgency::Now, &mut retry).await;
             let Some((brick, error)) = commits.failure() else { return Ok(()) };
             self.rpc
                 .pause_for_map(
@@ -233,6 +224,13 @@ impl Files {
             self.rpc.sleep_unless_stopping(SEARCH_EVERY).await;
         }
     }
+}
+
+/// The replicas that can hold unstable writes of a chain, in their present incarnations.
+fn replicas_in_sync(map: &ClusterMap, chain: &Chain) -> Holders {
+    let bricks = chain.serving().chain(chain.syncing()).chain(chain.leaving());
+    let boots: Vec<_> = bricks.filter_map(|brick| Some((brick, map.bricks.get(&brick)?.boot))).collect();
+    Holders::of(chain, &boots)
 }
 
 /// Whether one of the replicas has restarted, or their chain has changed.

@@ -8,11 +8,13 @@ use std::sync::Arc;
 use tokio::sync::MutexGuard;
 use wire::layout::FileLayout;
 use wire::meta::{AttrChanges, DeferredSetAttr, Flush, FsReply, FsRequest, LeaseRequest, Storage, Timestamp};
+use wire::ranges::{HoleChanges, Ranges};
 
 use super::Files;
 use super::handle::File;
 use super::inode::{Inode, State};
 use super::leasing::Turn;
+use crate::client::lease::Grant;
 use crate::client::rpc::Urgency;
 use crate::client::writeback::{Barrier, Flushing, joined};
 use crate::error::Error;
@@ -22,6 +24,15 @@ use crate::error::Error;
 pub(super) struct Extra {
     pub(super) storage: Option<Storage>,
     pub(super) then: Option<AttrChanges>,
+}
+
+/// What a flush takes from the file's state.
+struct Prepared {
+    grant: Grant,
+    flushing: Flushing,
+    committed: Ranges,
+    holes: HoleChanges,
+    extra: Extra,
 }
 
 /// A flush in flight. Rule 1 applies unless it is answered.
@@ -131,11 +142,16 @@ impl Files {
             state.is_restructuring =
                 extra.storage.is_some() || extra.then.is_some_and(|then| then.size.is_some());
             let flushing = state.writeback.flushing(&barrier);
-            Ok(Some((grant, flushing, state.writeback.committed_data(&flushing), extra)))
+            let committed = state.writeback.committed_data(&flushing);
+            Ok(Some(Prepared { grant, flushing, committed, holes: state.writeback.holes.changes(), extra }))
         });
-        let Some((grant, flushing, committed, Extra { storage, then })) = prepared? else { return Ok(false) };
+        let Some(Prepared { grant, flushing, committed, holes, extra: Extra { storage, then } }) = prepared?
+        else {
+            return Ok(false);
+        };
         let records_data = self.rpc.map().version() >= wire::version::LOSS_DETECTION;
         let data = if records_data { committed.clone().into() } else { Default::default() };
+        let holes = if records_data { holes.into() } else { Default::default() };
         let is_inline = matches!(storage, Some(Storage::Inline(_)));
         let (written, late) = (flushing.written, changes_after(&flushing, then, self.rpc.clock.now()));
         let flush = Flush {
@@ -144,6 +160,7 @@ impl Files {
             storage,
             written,
             data,
+            holes,
             then: late,
             release: false,
         };

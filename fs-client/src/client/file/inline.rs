@@ -3,7 +3,6 @@
 //! 1. While the data is inline, or may be about to be, the client sends none to the bricks except by
 //!    [`Files::move_to_bricks`] (`random_operations_equal_a_plain_buffer`).
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -13,6 +12,7 @@ use wire::meta::{MAX_INLINE_BYTES, Storage};
 use super::Files;
 use super::flush::Extra;
 use super::inode::{Inode, State};
+use crate::client::rpc::Urgency;
 use crate::client::writeback::{Barrier, Content};
 use crate::error::Error;
 
@@ -112,9 +112,7 @@ impl Files {
                     changed => all.push(changed?.holders),
                 }
             }
-            let bricks: BTreeSet<_> =
-                all.iter().flat_map(|holders| holders.replicas.iter()).map(|holder| holder.brick).collect();
-            let commits = self.rpc.commit(bricks, retry.deadline()).await;
+            let commits = self.rpc.commit(&all, Urgency::Now, &mut retry).await;
             if all.iter().all(|holders| commits.judge(holders) == Verdict::Durable) {
                 return Ok(true);
             }

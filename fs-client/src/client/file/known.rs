@@ -1,4 +1,5 @@
-//! Keeps a file's [known data](wire::meta::Attr::data) true while the file gets holes.
+//! Keeps a file's [known data](wire::meta::Attr::data) true while the file gets holes, and tells which of its
+//! [known holes](wire::meta::Attr::known_holes) a read can rely on.
 //!
 //! 1. The namespace forgets a range before any brick is asked to make it a hole. A crash in between therefore leaves no
 //!    hole that counts as lost data (`hole_is_never_taken_for_lost_data`).
@@ -8,6 +9,7 @@ use std::sync::Arc;
 
 use wire::chunk::BLOCK_BYTES;
 use wire::meta::{LeaseRequest, Storage};
+use wire::ranges::Ranges;
 use wire::version::Added;
 
 use super::Files;
@@ -25,6 +27,14 @@ fn whole_blocks(bytes: &Range<u64>) -> Range<u64> {
 }
 
 impl State {
+    /// The known holes that no unflushed write can have filled.
+    pub(crate) fn known_holes(&self) -> Ranges {
+        if self.stored.others_write {
+            return Ranges::default();
+        }
+        self.writeback.holes.untouched(&self.stored.attr.known_holes)
+    }
+
     /// Whether the namespace may know of data in the blocks of a range, now or after the next flush.
     pub(crate) fn has_known_data(&self, bytes: &Range<u64>) -> bool {
         let blocks = whole_blocks(bytes);

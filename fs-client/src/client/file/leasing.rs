@@ -6,21 +6,24 @@
 //! 3. A recall releases no lease between two parts of an append (`tests`: `a_writev_of_many_buffers_stays_whole`).
 //! 4. The release of a lease waits for no request for another one, because the leader holds those back during the pause
 //!    for a snapshot (`recall_waits_for_no_other_lease`).
+//! 5. The client reports to the leader that overloaded bricks delay a recall, so that the call of the other client does
+//!    not time out (`recall_outlasts_overloaded_bricks`).
 
 use std::pin::pin;
 use std::sync::Arc;
 
 use tokio::sync::{MutexGuard, RwLockReadGuard, RwLockWriteGuard};
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep_until};
 use wire::id::{DataVersion, Ino, SessionId};
 use wire::meta::{Attr, FileState, FsReply, FsRequest, LeaseRecalls, LeaseRequest, RecalledFor, WriteMode};
 use wire::status::{FsError, Status};
+use wire::version::{Added, DISK_HEALTH};
 
 use super::Files;
 use super::handle::File;
 use super::inode::{Inode, State};
 use crate::client::lease::{Grant, Need, Next, RecallStep, guards};
-use crate::client::rpc::Answer;
+use crate::client::rpc::{Answer, Service};
 use crate::config::Sharing;
 use crate::error::Error;
 use crate::locked;
@@ -196,8 +199,10 @@ impl Files {
 
     /// Answers the leader's questions in the background.
     pub(super) fn answer(self: Arc<Self>, LeaseRecalls { leases, glimpses, .. }: LeaseRecalls) {
+        let mut is_any_repeated = false;
         for (ino, grant, by) in leases {
             if !locked(&self.recalls).insert((ino, grant)) {
+                is_any_repeated = true;
                 continue;
             }
             let files = self.clone();
@@ -212,18 +217,27 @@ impl Files {
                 locked(&files.recalls).remove(&(ino, grant));
             });
         }
+        if is_any_repeated
+            && self.rpc.map().version() >= DISK_HEALTH
+            && self.rpc.overloads.is_recent(Service::AnyBrick, self.rpc.config.deadline)
+        {
+            self.answer_later(FsRequest::ReportOverload(Added(())));
+        }
         if glimpses.is_empty() {
             return;
         }
         let written = |ino| self.table.get(ino)?.state().writeback.written();
         let answers = glimpses.into_iter().map(|(number, ino)| (number, written(ino))).collect();
+        self.answer_later(FsRequest::Lease(LeaseRequest::Glimpsed(answers)));
+    }
+
+    /// Sends the answer to a question that the leader repeats.
+    fn answer_later(&self, answer: FsRequest) {
         let namespace = self.namespace.clone();
         self.rpc.runtime.spawn(async move {
             let deadline = Instant::now() + namespace.rpc.config.attempt_timeout;
-            if let Err(error) =
-                namespace.fs_until(FsRequest::Lease(LeaseRequest::Glimpsed(answers)), deadline).await
-            {
-                tracing::debug!(%error, "could not answer a glimpse; the namespace will ask again");
+            if let Err(error) = namespace.fs_until(answer, deadline).await {
+                tracing::debug!(%error, "could not answer a glimpse or a recall; the namespace will ask again");
             }
         });
     }
@@ -295,7 +309,7 @@ impl Files {
 
     /// Waits until they are not.
     pub(crate) async fn until_trusted(&self, file: Option<&File>) -> Result<(), Error> {
-        let retry = self.rpc.retry();
+        let mut retry = self.rpc.retry();
         loop {
             let renewed = self.rpc.session.renewed.notified();
             file.map_or(Ok(()), File::not_lost)?;
@@ -310,9 +324,8 @@ impl Files {
                 false => "the namespace to renew the session",
             };
             waiting_for(|| what.to_owned());
-            timeout_at(retry.deadline(), renewed)
-                .await
-                .map_err(|_| retry.give_up(what, "it does not answer"))?;
+            let done = self.rpc.overloads.wait(&mut retry, renewed).await;
+            done.ok_or_else(|| retry.give_up(what, "it does not answer"))?;
         }
     }
 }
@@ -333,6 +346,7 @@ impl State {
         self.is_inline_declined = false;
         // Another client, or the end of the session, may have removed that data.
         self.writeback.drop_committed_data(std::iter::once(0..u64::MAX));
+        self.writeback.holes.forget_punched();
         self.store(file, is_new_version);
     }
 

@@ -32,6 +32,8 @@ use crate::error::Error;
 const MAX_JOBS: usize = 8;
 /// The chunks that one commit covers.
 const BATCH: usize = 32;
+/// What a changed chunk counts against the administrator's limit. The bricks copy no data, but update their index.
+const BYTES_PER_CHUNK: u64 = 64 << 10;
 /// The pause after a failure.
 const RETRY_AFTER: Duration = Duration::from_secs(2);
 
@@ -100,13 +102,17 @@ struct Worker {
     /// The chunks before this index are done.
     next: u64,
     listing: Option<ChunkListing>,
+    /// What the last batch has yet to count against the administrator's limit.
+    uncounted_bytes: u64,
 }
 
 impl Files {
     /// Returns when the job is reported, or its session has ended.
     pub(super) async fn merge(self: &Arc<Self>, assignment: Assignment, job: InPlace) {
         let Assignment { session, id, map } = assignment;
-        Worker { files: self.clone(), session, id, map, job, next: 0, listing: None }.run().await;
+        Worker { files: self.clone(), session, id, map, job, next: 0, listing: None, uncounted_bytes: 0 }
+            .run()
+            .await;
     }
 }
 
@@ -116,6 +122,8 @@ impl Worker {
         let files = self.files.clone();
         let _slot = files.merges.slots.acquire().await;
         while self.is_assigned() {
+            // A handover waits for the steps, so a pause comes between two of them.
+            files.jobs.limit.passed(std::mem::take(&mut self.uncounted_bytes)).await;
             let step = files.merges.steps.read().await;
             match self.merge_batch().await {
                 Ok(true) => {}
@@ -161,6 +169,7 @@ impl Worker {
         };
         self.files.share_blocks(target, changes, &mut BTreeMap::new()).await?;
         (self.next, self.listing) = (last.index + 1, Some(listing));
+        self.uncounted_bytes = chunks.len() as u64 * BYTES_PER_CHUNK;
         Ok(true)
     }
 

@@ -147,5 +147,6 @@ impl Files {
         self.rpc.run_until_stopped(self.clone().keep_ticking());
         self.rpc.run_until_stopped(self.clone().keep_committing());
         self.rpc.run_until_stopped(self.clone().keep_writing_backlog());
+        self.rpc.run_until_stopped(self.clone().keep_limiting_jobs());
     }
 }

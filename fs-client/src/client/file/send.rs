@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout};
 use wire::brick::WriteOp;
 use wire::chunk::BLOCK_BYTES;
 use wire::id::SessionId;
@@ -20,7 +20,7 @@ use wire::net::BULK_BYTES;
 use super::inode::{Inode, State};
 use super::{Files, Room};
 use crate::client::lease::Need;
-use crate::client::rpc::{Change, Changed, Retry, Stack};
+use crate::client::rpc::{Change, Changed, Retry, Service, Stack};
 use crate::client::writeback::{Barrier, Content, Outcome, Piece};
 use crate::error::Error;
 use crate::metrics::{add, subtract};
@@ -229,18 +229,20 @@ impl Files {
         stack: &Stack,
         change: Change,
     ) -> Result<Changed, Error> {
-        let (metrics, deadline) = (&self.rpc.metrics, self.rpc.deadline());
-        // Without a slot by the deadline, the request fails at once.
+        let metrics = &self.rpc.metrics;
+        let begun = Instant::now();
+        let mut retry = self.rpc.retry();
         let bytes = change.payload.len() as u64;
         let (slots, work) = if bytes < BULK_BYTES as u64 {
             (&self.small_flight_slots, 1)
         } else {
             (&self.flight_slots, bytes)
         };
-        let slot = timeout_at(deadline, slots.permits.acquire()).await;
+        // Without a slot by the deadline, the request fails at once.
+        let slot = self.rpc.overloads.wait(&mut retry, slots.permits.acquire()).await;
         add(&metrics.flights_now, 1);
         let index = change.index;
-        let mut sending = pin!(self.rpc.change(condition, stack, change, deadline));
+        let mut sending = pin!(self.rpc.change(condition, stack, change, retry.deadline()));
         let result = tokio::select! {
             biased;
             result = &mut sending => result,
@@ -251,6 +253,7 @@ impl Files {
         };
         subtract(&metrics.flights_now, 1);
         if result.is_ok() {
+            self.rpc.overloads.note_success(Service::AnyBrick, begun);
             slots.note_completed(work);
             self.window.common.note_completed(bytes);
         }
@@ -347,17 +350,14 @@ impl Files {
             return Ok(room);
         }
         let _wait = wire::trace::wait("write window");
-        let retry = Retry::until(&self.rpc.metrics, Instant::now() + self.rpc.config.deadline * 2);
-        let late = |what: &str| retry.give_up(what, "earlier writes are not acknowledged");
+        let mut retry = Retry::until(&self.rpc.metrics, Instant::now() + self.rpc.config.deadline * 2);
         loop {
             let changed = inode.changed.notified();
             if self.has_room_in_file(&inode.state(), len) {
                 break;
             }
             self.update(inode, |state| state.writeback.hurry());
-            timeout_at(retry.deadline(), changed)
-                .await
-                .map_err(|_| late("space in the file's write window"))?;
+            self.wait_for_writes(&mut retry, "space in the file's write window", changed).await?;
         }
         loop {
             let committed = self.committed.notified();
@@ -365,14 +365,23 @@ impl Files {
                 break;
             }
             self.commit_wanted.notify_one();
-            timeout_at(retry.deadline(), committed).await.map_err(|_| late("the bricks to commit"))?;
+            self.wait_for_writes(&mut retry, "the bricks to commit", committed).await?;
         }
         if self.window.available() < len {
             self.hurry_all();
         }
-        timeout_at(retry.deadline(), self.window.take(len))
-            .await
-            .map_err(|_| late("space in the mount's write window"))?
+        self.wait_for_writes(&mut retry, "space in the mount's write window", self.window.take(len)).await?
+    }
+
+    /// Waits for an event that the progress of earlier writes causes.
+    async fn wait_for_writes<T>(
+        &self,
+        retry: &mut Retry<'_>,
+        what: &str,
+        event: impl Future<Output = T>,
+    ) -> Result<T, Error> {
+        let done = self.rpc.overloads.wait(retry, event).await;
+        done.ok_or_else(|| retry.give_up(what, "earlier writes are not acknowledged"))
     }
 
     /// Gives reserved space to a file that has just buffered a write. [`Files::update`] returns the excess.

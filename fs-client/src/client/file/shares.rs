@@ -12,7 +12,7 @@ use wire::id::{MapEpoch, SessionId};
 use wire::map::ROLLBACK_EPOCH_GAP;
 
 use super::Files;
-use crate::client::rpc::{Change, Changed, Stack};
+use crate::client::rpc::{Change, Changed, Stack, Urgency};
 use crate::error::Error;
 use crate::stuck::part_of_operation;
 
@@ -37,10 +37,9 @@ impl Files {
                 deltas.entry(changes[number].index).or_insert(changed.allocated_delta_bytes);
                 all.insert(number, changed.holders);
             }
-            let bricks =
-                all.values().flat_map(|holders| holders.replicas.iter()).map(|holder| holder.brick).collect();
-            let commits = self.rpc.commit(bricks, retry.deadline()).await;
-            let mut verdicts = all.values().map(|holders| commits.judge(holders));
+            let writes = Vec::from_iter(all.into_values());
+            let commits = self.rpc.commit(&writes, Urgency::Now, &mut retry).await;
+            let mut verdicts = writes.iter().map(|holders| commits.judge(holders));
             changes.retain(|_| verdicts.next() != Some(Verdict::Durable));
             if !changes.is_empty() {
                 retry.pause("the bricks to commit", "one of them has restarted or does not answer").await?;

@@ -76,6 +76,7 @@ pub(crate) fn blank_attr(ino: Ino) -> Attr {
         layered: false.into(),
         is_volume: false.into(),
         data: Default::default(),
+        known_holes: Default::default(),
         written: Default::default(),
     }
 }

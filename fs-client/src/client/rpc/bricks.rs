@@ -8,6 +8,7 @@
 //! 4. A request that is only slow is not sent again (`a_long_line_on_a_slow_link_fails_nobody`): see
 //!    [`super::throttle`].
 //! 5. A request to a lost chain fails at once (`lost_chain_fails_at_once_and_never_reads_as_zeros`).
+//! 6. A small write counts in the throttle as a large one (`small_writes_follow_the_pace_of_the_disk`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,15 +26,16 @@ use wire::id::{BootId, BrickId, CallSeq, ChainId, GroupId, Ino, MapEpoch, Sessio
 use wire::layout::FileLayout;
 use wire::map::{Chain, ClusterMap, ReplicaState};
 use wire::net::typed::CallError;
-use wire::net::{Delivery, NetError};
+use wire::net::{BULK_BYTES, Delivery, NetError};
 use wire::status::{Advice, Status};
 use wire::version::Since;
 
 use super::abandoned::Attempts;
 use super::loads::Counted;
+use super::overloads::is_overloaded;
 use super::retry::Retry;
 use super::throttle::{Standing, Turn};
-use super::{Rpc, Stack};
+use super::{Rpc, Service, Stack};
 use crate::error::Error;
 use crate::metrics::add;
 
@@ -46,6 +48,17 @@ const DAMAGED_FOR: Duration = Duration::from_secs(4);
 /// An attempt gets one more timeout for each multiple of this size. On a slow link, an abandoned attempt is still in
 /// transit, and the next one would queue behind it.
 const BYTES_A_TIMEOUT: u64 = 512 << 10;
+/// A write gets at least so many more timeouts, because it waits in the disk queue of each replica.
+const MORE_TIMEOUTS_FOR_WRITES: u32 = 2;
+
+/// A request about a chunk, for a replica of its chain.
+pub(super) struct Transfer<'a> {
+    pub(super) map: &'a ClusterMap,
+    pub(super) chain: &'a Chain,
+    pub(super) request: BrickRequest,
+    pub(super) grants: &'a [AccessGrant],
+    pub(super) payload: Bytes,
+}
 
 /// A write to a chunk of a file's top layer.
 #[derive(Debug, Clone)]
@@ -125,23 +138,24 @@ impl Route {
 }
 
 impl Rpc {
-    /// One attempt of a call whose turn has come.
+    /// One attempt of a call whose turn has come. The caller ends the turn.
     pub(super) async fn transfer(
         &self,
-        (map, chain): (&ClusterMap, &Chain),
-        turn: Turn,
-        (request, grants, payload): (BrickRequest, &[AccessGrant], Bytes),
+        call: &Transfer<'_>,
+        turn: &Turn,
         retry: &Retry<'_>,
     ) -> Result<(BrickReply, Bytes), CallError> {
-        let (usual, more) = (self.config.attempt_timeout, (turn.bytes / BYTES_A_TIMEOUT) as u32);
-        let (sent, deadline) = (payload.len(), retry.attempt(usual * (1 + more)));
-        let (reply, data) = tokio::select! {
+        let usual = self.config.attempt_timeout;
+        let least =
+            if matches!(call.request, BrickRequest::Write { .. }) { MORE_TIMEOUTS_FOR_WRITES } else { 0 };
+        let more = least.max((turn.bytes / BYTES_A_TIMEOUT) as u32);
+        let deadline = retry.attempt(usual * (1 + more));
+        let request = (call.request.clone(), call.grants);
+        tokio::select! {
             biased;
-            answer = self.granted_once(map, turn.brick, (request, grants), payload, deadline) => answer?,
-            newer = self.outdated(chain, usual), if more > 0 => return Err(Status::OldMap(newer).into()),
-        };
-        turn.arrived(sent + data.len());
-        Ok((reply, data))
+            answer = self.granted_once(call.map, turn.brick, request, call.payload.clone(), deadline) => answer,
+            newer = self.outdated(call.chain, usual), if more > 0 => Err(Status::OldMap(newer).into()),
+        }
     }
 
     /// Returns the epoch of a map in which this chain has changed, but not before `after`. The request may then need
@@ -191,6 +205,7 @@ impl Rpc {
             let (to, delivery, detail) = (*endpoint, Delivery::Sent, detail.to_owned());
             Err(CallError::Net(NetError::Closed { to, delivery, detail }))
         };
+        let begun = Instant::now();
         let request = self.net.request::<BrickProtocol>(endpoint, &call, payload, deadline);
         let result = tokio::select! {
             biased;
@@ -199,6 +214,10 @@ impl Rpc {
             () = self.given_up(asked, life(asked)), if through.is_some() => return ended(asked, "the cluster has marked the brick as down"),
             () = self.out_of_reach(map, asked) => return ended(asked, "it has become unreachable from this client"),
         };
+        self.overloads.note_answer(Service::Brick(brick), &result);
+        if result.is_ok() {
+            self.overloads.note_success(Service::Brick(brick), begun);
+        }
         match &result {
             Err(CallError::Net(error)) => {
                 if self.loads.shun(asked) && !matches!(error, NetError::Deadline { .. }) {
@@ -258,9 +277,10 @@ impl Rpc {
                     }
                     let brick = turn.brick;
                     members.retain(|member| *member != brick);
-                    let call =
-                        (request(ChainRef { id: chain.id, epoch: chain.epoch }), &grants[..], Bytes::new());
-                    let error = match self.transfer((&map, chain), turn, call, &retry).await {
+                    self.overloads.excuse(&mut retry, [Service::Brick(brick)]);
+                    let request = request(ChainRef { id: chain.id, epoch: chain.epoch });
+                    let read = Transfer { map: &map, chain, request, grants: &grants, payload: Bytes::new() };
+                    let error = match self.read_hedged(&read, turn, &members, &retry).await {
                         Ok(answer) => return checked(answer),
                         Err(error) => error,
                     };
@@ -281,6 +301,7 @@ impl Rpc {
                         (Advice::GiveUp | Advice::Retry, _) => {}
                     }
                 }
+                self.overloads.excuse(&mut retry, chain.serving().map(Service::Brick));
                 // The serving replicas have already asked any syncing replica for the block.
                 if damaged > 0 && damaged == asked && !may_come_back(chain) {
                     damaged_rounds += 1;
@@ -439,11 +460,12 @@ impl Rpc {
         let mut retry = Retry::until(&self.metrics, deadline);
         let (mut damaged_since, mut standing) = (None, Standing::New);
         let mut rejected = Vec::new();
+        let throttle = if payload.len() < BULK_BYTES { &self.small_writing } else { &self.writing };
+        let counted_bytes = payload.len().max(BULK_BYTES);
         loop {
             let grants = self.grants_for(&needs, &rejected, retry.deadline()).await?;
             let head_in = |map: &ClusterMap| route.chain(map, key).and_then(Chain::head);
-            let turn =
-                self.writing.turn(head_in(&self.map()).as_slice(), payload.len() as u64, standing).await;
+            let turn = throttle.turn(head_in(&self.map()).as_slice(), counted_bytes as u64, standing).await;
             retry.excuse(turn.as_ref().map_or(Duration::ZERO, |turn| turn.excused));
             let (map, session) = (self.map(), self.session.id());
             if head_in(&map) != turn.as_ref().map(|turn| turn.brick) {
@@ -454,13 +476,25 @@ impl Rpc {
             if let Some((chain, turn)) = route.chain(&map, key).zip(turn) {
                 let head = turn.brick;
                 let request = request(ChainRef { id: chain.id, epoch: chain.epoch }, session)?;
-                let call = (request, &grants[..], payload.clone());
-                let error = match self.transfer((&map, chain), turn, call, &retry).await {
-                    Ok((reply, _)) => return Ok((chain.clone(), reply)),
+                self.overloads.excuse(&mut retry, [Service::Brick(head)]);
+                let write = Transfer { map: &map, chain, request, grants: &grants, payload: payload.clone() };
+                let answer = self.transfer(&write, &turn, &retry).await;
+                let error = match answer {
+                    Ok((reply, _)) => {
+                        turn.arrived(counted_bytes);
+                        return Ok((chain.clone(), reply));
+                    }
                     Err(error) => error,
                 };
                 standing = Standing::Again;
                 last = format!("brick {head}: {error}");
+                self.overloads.excuse(&mut retry, [Service::Brick(head)]);
+                if is_overloaded(&error) {
+                    // The write keeps its turn meanwhile, so that the writes behind it send no payload in vain.
+                    retry.pause("the bricks", &last).await?;
+                    continue;
+                }
+                drop(turn);
                 match (error.advice(), &error) {
                     (Advice::GiveUp, CallError::Status(_)) => {
                         return Err(Error::of_call(format!("brick {head}"), error));

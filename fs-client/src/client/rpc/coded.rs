@@ -10,6 +10,7 @@
 //! 4. A stream reads each range of a degraded stripe once (`degraded_stream_reads_each_range_once`).
 //! 5. A read succeeds if each of its blocks has k intact fragments. A range that too few fragments have whole is read in
 //!    halves (`each_block_is_read_from_any_k_fragments`).
+//! 6. A read waits for an overloaded brick if a decode would need overloaded ones too (`overloaded_group_gets_no_decodes`).
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -31,16 +32,18 @@ use wire::map::{Chain, ClusterMap};
 use wire::net::typed::CallError;
 use wire::status::{Advice, Status};
 
-use super::bricks::Route;
+use super::bricks::{Route, Transfer};
 use super::cells::CELL_BYTES;
+use super::hedges::HEDGE_AFTER;
+use super::overloads::is_overloaded;
 use super::retry::Retry;
 use super::throttle::Standing;
-use super::{Rpc, Stack};
+use super::{Rpc, Service, Stack};
 use crate::error::Error;
 use crate::metrics::add;
 
-/// See rule 3.
-const HEDGE_AFTER: Duration = Duration::from_secs(1);
+/// How long after its last overload a brick counts as unfit for a decode.
+const OVERLOADED_FOR: Duration = Duration::from_secs(10);
 /// A read of this many bytes is likely to be part of a stream.
 const STREAM_BYTES: u64 = 512 << 10;
 
@@ -58,6 +61,13 @@ struct Wanted<'a> {
 impl Wanted<'_> {
     fn key(&self, position: usize) -> ChunkKey {
         ChunkKey { ino: self.data, index: self.layout.code.chunk_of(self.span.stripe, position) }
+    }
+
+    /// The bricks that serve the stripe.
+    fn bricks(&self, map: &ClusterMap) -> Vec<Service> {
+        let chains =
+            map.group(self.layout.group_of(self.span.stripe)).map_or(&[][..], |group| &group.chains[..]);
+        chains.iter().filter_map(|id| map.chains.get(id)?.head()).map(Service::Brick).collect()
     }
 
     /// The same bytes in two narrower reads, unless they lie in one block.
@@ -88,6 +98,8 @@ enum Miss {
     Damaged,
     /// It may answer later.
     Unavailable(String),
+    /// Its brick has rejected the read for now.
+    Overloaded(BrickId),
     /// No retry can help.
     Fatal(Error),
 }
@@ -95,6 +107,7 @@ enum Miss {
 impl Miss {
     fn of(brick: BrickId, error: CallError) -> Miss {
         match (error.advice(), &error) {
+            _ if is_overloaded(&error) => Miss::Overloaded(brick),
             (_, CallError::Status(Status::Corrupt)) => Miss::Damaged,
             (Advice::GiveUp, CallError::Status(_)) => {
                 Miss::Fatal(Error::of_call(format!("brick {brick}"), error))
@@ -138,6 +151,11 @@ impl Round<'_> {
             match done {
                 Some((position, Ok(bytes))) if position == wanted => return Ok(bytes),
                 Some((position, Ok(bytes))) => sources.push((position, bytes)),
+                Some((position, Err(miss @ Miss::Overloaded(_))))
+                    if position == wanted && self.is_group_overloaded() =>
+                {
+                    return Err(vec![miss]);
+                }
                 Some((position, Err(miss))) => {
                     self.note_trouble(position);
                     misses.push(miss);
@@ -149,6 +167,13 @@ impl Round<'_> {
                 return self.decode(sources).await.map_err(|error| vec![Miss::Fatal(error)]);
             }
         }
+    }
+
+    /// Whether more bricks are overloaded than a decode can do without.
+    fn is_group_overloaded(&self) -> bool {
+        let mut bricks = self.wanted.bricks(self.map);
+        bricks.retain(|brick| self.rpc.overloads.is_recent(*brick, OVERLOADED_FOR));
+        bricks.len() > usize::from(self.wanted.layout.code.parity)
     }
 
     fn note_trouble(&self, position: usize) {
@@ -198,6 +223,7 @@ impl Round<'_> {
         let (offset, len) = (HEADER_BYTES + asked.start, asked.end - asked.start);
         let request =
             BrickRequest::Read { chain: ChainRef { id: chain.id, epoch: chain.epoch }, key, offset, len };
+        let read = Transfer { map: self.map, chain, request, grants: &[], payload: Bytes::new() };
         let whole = |answer: (BrickReply, Bytes)| match answer {
             (BrickReply::Read { .. }, bytes) if bytes.len() == len as usize => Ok(bytes),
             (BrickReply::Read { .. }, bytes) if !bytes.is_empty() => Err(Miss::Damaged),
@@ -210,8 +236,8 @@ impl Round<'_> {
             let brick = turn.brick;
             retry.excuse(turn.excused);
             members.retain(|member| *member != brick);
-            let answer =
-                rpc.transfer((self.map, chain), turn, (request.clone(), &[], Bytes::new()), &retry).await;
+            rpc.overloads.excuse(&mut retry, [Service::Brick(brick)]);
+            let answer = rpc.read_once(&read, turn, &retry).await;
             miss = match answer.map_err(|error| Miss::of(brick, error)).and_then(whole) {
                 Ok(bytes) => return Ok(bytes),
                 Err(miss) => miss,
@@ -222,7 +248,7 @@ impl Round<'_> {
             }
         }
         if rpc.is_leaderless()
-            && let Some(stale) = request.to_stale_read()
+            && let Some(stale) = read.request.to_stale_read()
             && let Some(answer) = rpc
                 .ask_what_was(self.map, chain, (stale, &[]), retry.attempt(rpc.config.attempt_timeout))
                 .await
@@ -285,9 +311,11 @@ impl Rpc {
                     Miss::Absent => absent += 1,
                     Miss::Damaged => damaged += 1,
                     Miss::Unavailable(why) => last = why,
+                    Miss::Overloaded(brick) => last = format!("brick {brick}: overloaded"),
                     Miss::Fatal(error) => return Err(error),
                 }
             }
+            self.overloads.excuse(&mut retry, wanted.bricks(&map));
             // The trouble may lie in a part of the cell that this read does not need.
             if std::mem::take(&mut wanted.is_shared) {
                 continue;

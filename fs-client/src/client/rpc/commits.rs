@@ -2,6 +2,9 @@
 //!
 //! 1. A caller shares only a commit that is sent after its call (`only_a_commit_that_is_not_sent_yet_is_shared`).
 //! 2. Background work asks a brick for at most one commit in [`SPACING`] (`closed_files_share_their_commits`).
+//! 3. A commit on a busy disk is rarely repeated, and can outlast the timeout of an operation
+//!    (`slow_writes_and_commits_are_sent_once`, `commit_outlasts_the_timeout_of_an_operation`).
+//! 4. A caller stops waiting for a brick that its writes no longer need (`a_dead_member_does_not_hold_up_fsync`).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
@@ -10,13 +13,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 use wire::brick::{BrickReply, BrickRequest};
 use wire::durability::{Holders, Verdict};
 use wire::id::{BootId, BrickId};
 use wire::map::ClusterMap;
+use wire::net::{CallError, NetError};
 
-use super::Rpc;
+use super::retry::Retry;
+use super::{Rpc, Service};
 use crate::error::Error;
 use crate::locked;
 
@@ -24,6 +29,10 @@ use crate::locked;
 const GATHER: Duration = Duration::from_millis(2);
 /// See rule 2.
 const SPACING: Duration = Duration::from_millis(100);
+/// The limit of a commit's first attempt, in attempt timeouts. Each further attempt gets so many times the previous one.
+const TIMEOUT_FACTOR: u32 = 3;
+/// The most attempts of one commit.
+const MAX_ATTEMPTS: u32 = 3;
 
 /// How long a commit may wait for others to share it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,58 +94,72 @@ impl Batches {
 }
 
 impl Rpc {
-    /// Asks bricks to commit, all at once and each once.
-    pub(crate) async fn commit(self: &Arc<Self>, bricks: BTreeSet<BrickId>, deadline: Instant) -> Commits {
-        self.commit_with(Urgency::Now, bricks, deadline).await
-    }
-
-    /// The same with commits that may be shared.
-    pub(crate) async fn commit_with(
+    /// Asks the bricks that hold these writes to commit, all at once. Their overload extends `retry`.
+    pub(crate) async fn commit(
         self: &Arc<Self>,
+        writes: &[Holders],
         urgency: Urgency,
-        bricks: BTreeSet<BrickId>,
-        deadline: Instant,
+        retry: &mut Retry<'_>,
     ) -> Commits {
+        let bricks: BTreeSet<BrickId> =
+            writes.iter().flat_map(|holders| holders.replicas.iter()).map(|holder| holder.brick).collect();
         let mut calls = JoinSet::new();
-        for brick in bricks {
+        for &brick in &bricks {
             let rpc = self.clone();
-            calls.spawn(async move { (brick, rpc.commit_in_batch(brick, urgency, deadline).await) });
+            calls.spawn(async move { (brick, rpc.commit_in_batch(brick, urgency).await) });
         }
-        let mut boots = BTreeMap::new();
-        while let Some(done) = calls.join_next().await {
-            // A task that panicked counts as a brick that did not answer.
-            boots.extend(done);
+        let mut commits = Commits { boots: BTreeMap::new(), map: self.map() };
+        loop {
+            let done = timeout(self.config.attempt_timeout, calls.join_next()).await;
+            commits.map = self.map();
+            match done {
+                // A task that panicked counts as a brick that did not answer.
+                Ok(Some(done)) => commits.boots.extend(done),
+                Err(_) if writes.iter().any(|holders| commits.judge(holders) == Verdict::Unknown) => {}
+                Ok(None) | Err(_) => break,
+            }
         }
-        Commits { boots, map: self.map() }
+        for &brick in &bricks {
+            commits.boots.entry(brick).or_insert_with(|| Err(unanswered(brick)));
+        }
+        self.overloads.excuse(retry, bricks.into_iter().map(Service::Brick));
+        commits
     }
 
-    async fn commit_in_batch(
-        &self,
-        brick: BrickId,
-        urgency: Urgency,
-        deadline: Instant,
-    ) -> Result<BootId, Error> {
+    async fn commit_in_batch(&self, brick: BrickId, urgency: Urgency) -> Result<BootId, Error> {
         if urgency == Urgency::Now {
-            return self.commit_brick(brick, deadline).await;
+            return self.commit_brick(brick).await;
         }
         let batch = self.batches.join(brick, urgency, Instant::now());
         let commit = || async {
             sleep_until(batch.due).await;
-            self.commit_brick(brick, deadline).await
+            self.commit_brick(brick).await
         };
         batch.reply.get_or_init(commit).await.clone()
     }
 
-    /// Makes a brick's acknowledged writes durable, in one attempt. Returns the brick's incarnation.
-    async fn commit_brick(&self, brick: BrickId, deadline: Instant) -> Result<BootId, Error> {
-        let map = self.map();
-        let attempt = deadline.min(Instant::now() + self.config.attempt_timeout);
-        match self.brick_once(&map, brick, BrickRequest::Commit, Bytes::new(), attempt).await {
-            Ok((BrickReply::Committed { boot }, _)) => Ok(boot),
-            Ok(_) => Err(Error::unexpected(format!("brick {brick}"), "committed")),
-            Err(error) => Err(Error::of_call(format!("brick {brick}"), error)),
+    /// Makes a brick's acknowledged writes durable. Returns the brick's incarnation.
+    async fn commit_brick(&self, brick: BrickId) -> Result<BootId, Error> {
+        let mut attempt = 1;
+        loop {
+            let map = self.map();
+            let deadline = Instant::now() + self.config.attempt_timeout * TIMEOUT_FACTOR.pow(attempt);
+            match self.brick_once(&map, brick, BrickRequest::Commit, Bytes::new(), deadline).await {
+                Ok((BrickReply::Committed { boot }, _)) => return Ok(boot),
+                Ok(_) => return Err(Error::unexpected(format!("brick {brick}"), "committed")),
+                // A hung disk, a dead brick or a broken connection ends an attempt long before its deadline.
+                Err(CallError::Net(NetError::Deadline { .. })) if attempt < MAX_ATTEMPTS => {
+                    self.overloads.note(Service::Brick(brick));
+                }
+                Err(error) => return Err(Error::of_call(format!("brick {brick}"), error)),
+            }
+            attempt += 1;
         }
     }
+}
+
+fn unanswered(brick: BrickId) -> Error {
+    Error::Deadline { what: format!("brick {brick}"), waited_ms: 0, last: "it has not committed".to_owned() }
 }
 
 #[cfg(test)]

@@ -4,6 +4,8 @@
 //! 1. A block comes from the highest layer that covers it, wherever that is (`converted_files_match_their_copies`).
 //! 2. A coded layer covers everything below its size, and has data there except in its [holes](super::holes).
 //! 3. A restricted client has one brick do all that (`tests/whitebox`: `restricted_client_uses_a_coded_file`).
+//! 4. A known hole reads as zeros even if its chunk is unreadable (`hole_on_a_lost_chain_reads_as_zeros`). The bricks are
+//!    still asked first, because they can have newer data after a rollback of the namespace.
 
 use std::ops::Range;
 
@@ -66,6 +68,23 @@ impl Rpc {
     /// # Errors
     /// Among others [`Error::Lost`] if known data is absent. A concurrent truncation or hole punch has that effect too.
     pub(crate) async fn read_piece(&self, stack: &Stack, piece: Piece) -> Result<Bytes, Error> {
+        let start = stack.start_of(piece.index).saturating_add(piece.offset.into());
+        let bytes = start..start.saturating_add(piece.len.into());
+        match self.read_checked(stack, piece).await {
+            Err(Error::Lost { .. } | Error::Corrupt { .. }) if stack.known_holes.overlaps(bytes.clone()) => {}
+            read => return read,
+        }
+        // Rule 4. Each part lies within the piece.
+        let mut parts = Vec::new();
+        for part in stack.known_holes.gaps_in(bytes) {
+            let offset = piece.offset + (part.start - start) as u32;
+            let part = Piece { offset, len: (part.end - part.start) as u32, ..piece };
+            parts.push((offset, Box::pin(self.read_checked(stack, part)).await?));
+        }
+        Ok(assemble(piece.offset, &parts))
+    }
+
+    async fn read_checked(&self, stack: &Stack, piece: Piece) -> Result<Bytes, Error> {
         let bytes = self.read_present(stack, piece).await?;
         self.check_current(stack, stack.layers_in(piece.index), piece.index)?;
         // No reply is longer than its request.

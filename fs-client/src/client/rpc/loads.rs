@@ -14,12 +14,23 @@ use crate::locked;
 
 /// A brick that did not reply is tried last for this long.
 const SHUNNED_FOR: Duration = Duration::from_secs(2);
+/// A brick that was late with a read, or overloaded, is tried after the prompt ones for this long.
+const SLOW_FOR: Duration = Duration::from_secs(10);
+
+/// How a brick has replied recently, from the best to the worst.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Responsiveness {
+    Prompt,
+    Slow,
+    Shunned,
+}
 
 /// The load of one brick.
 #[derive(Debug, Default)]
 pub(super) struct Load {
     in_flight: AtomicUsize,
     shunned_until: Mutex<Option<Instant>>,
+    slow_until: Mutex<Option<Instant>>,
     contact: Mutex<Contact>,
 }
 
@@ -111,17 +122,37 @@ impl Loads {
         before.is_none_or(|until| until <= now)
     }
 
-    fn is_shunned(&self, brick: BrickId, now: Instant) -> bool {
-        locked(&self.of(brick).shunned_until).is_some_and(|until| until > now)
+    /// Prefers other replicas for a while.
+    pub(super) fn note_slow(&self, brick: BrickId) {
+        let load = self.of(brick);
+        *locked(&load.slow_until) = Some(Instant::now() + SLOW_FOR);
     }
 
-    /// The responsive ones among the ranked replicas, or all if none is.
+    fn responsiveness(&self, brick: BrickId, now: Instant) -> Responsiveness {
+        let load = self.of(brick);
+        let lasts = |until: &Mutex<Option<Instant>>| locked(until).is_some_and(|until| until > now);
+        if lasts(&load.shunned_until) {
+            Responsiveness::Shunned
+        } else if lasts(&load.slow_until) {
+            Responsiveness::Slow
+        } else {
+            Responsiveness::Prompt
+        }
+    }
+
+    /// Those of the bricks that are neither slow nor shunned.
+    pub(super) fn prompt(&self, bricks: &[BrickId]) -> Vec<BrickId> {
+        let now = Instant::now();
+        let is_prompt = |brick: &BrickId| self.responsiveness(*brick, now) == Responsiveness::Prompt;
+        bricks.iter().copied().filter(is_prompt).collect()
+    }
+
+    /// The first of the ranked replicas, and those after it that are as responsive.
     pub(super) fn best<'a>(&self, ranked: &'a [BrickId]) -> &'a [BrickId] {
         let now = Instant::now();
-        match ranked.iter().take_while(|brick| !self.is_shunned(**brick, now)).count() {
-            0 => ranked,
-            answering => &ranked[..answering],
-        }
+        let mut all = ranked.iter().map(|brick| self.responsiveness(*brick, now));
+        let Some(first) = all.next() else { return ranked };
+        &ranked[..=all.take_while(|next| *next <= first).count()]
     }
 
     /// Orders the replicas for a read: responsive ones first, then by load, and in turn among equals.
@@ -133,7 +164,7 @@ impl Loads {
             members.rotate_left(by);
         }
         members.sort_by_cached_key(|brick| {
-            (self.is_shunned(*brick, now), self.of(*brick).in_flight.load(Ordering::Relaxed))
+            (self.responsiveness(*brick, now), self.of(*brick).in_flight.load(Ordering::Relaxed))
         });
         members
     }

@@ -10,6 +10,7 @@ mod commits;
 mod detours;
 mod extents;
 mod grants;
+mod hedges;
 mod holes;
 mod layered;
 mod leaderless;
@@ -18,6 +19,7 @@ mod long_poll;
 mod losses;
 mod namespace;
 mod outages;
+mod overloads;
 mod remote;
 mod renewal;
 mod resting;
@@ -39,7 +41,7 @@ use tokio::time::{Instant, sleep, timeout};
 use wire::id::{Ino, SessionId};
 use wire::leader::NamespaceServers;
 use wire::map::ClusterMap;
-use wire::meta::{Access, LeaseRecalls, LockRecall};
+use wire::meta::{Access, DiskSpace, LeaseRecalls, LockRecall};
 use wire::net::Net;
 
 pub(crate) use bricks::{Change, Changed};
@@ -49,6 +51,7 @@ pub(crate) use extents::without;
 pub(crate) use leaderless::reads_file;
 pub(crate) use long_poll::LongPoll;
 pub(crate) use namespace::Answer;
+pub(crate) use overloads::Service;
 pub use remote::LayerReader;
 pub(crate) use retry::Retry;
 pub(crate) use saved::{Contact, SavedRpc};
@@ -93,6 +96,7 @@ pub(crate) struct Rpc {
     pub(crate) operations: Operations,
     pub(crate) abandoned: abandoned::Abandoned,
     pub(crate) snapshots: snapshots::Snapshots,
+    pub(crate) overloads: overloads::Overloads,
     net: Net,
     /// The addresses of the namespace servers.
     members: NamespaceServers,
@@ -100,6 +104,8 @@ pub(crate) struct Rpc {
     voters: AtomicUsize,
     /// The last renewal said that no brick is close to full.
     has_room: AtomicBool,
+    /// The disk space of the namespace servers, as last reported.
+    namespace_space: Mutex<DiskSpace>,
     /// Whether the client holds a write lease or a delegation: see [`Rpc::note_grants`].
     has_grants: AtomicBool,
     leaderless: leaderless::Leaderless,
@@ -110,6 +116,8 @@ pub(crate) struct Rpc {
     outages: outages::Outages,
     last_loss_report: losses::LastReport,
     writing: throttle::Throttle,
+    /// Small writes have their own queue, so that they do not wait behind a stream.
+    small_writing: throttle::Throttle,
     reading: throttle::Throttle,
     listener: OnceLock<Weak<dyn Listener>>,
     /// Whether the client's mount has left its mount point. It lives on while programs have files open.
@@ -122,8 +130,9 @@ impl Rpc {
     /// Opens a session. [`Rpc::start`] keeps it alive.
     pub(crate) async fn connect(config: ClientConfig, net: Net) -> Result<Arc<Rpc>, Error> {
         let (members, metrics) = (NamespaceServers::new(config.namespaces.clone()), Counters::default());
-        let grant =
-            session::open((&config, &metrics), (&members, &net), Instant::now() + config.deadline).await?;
+        let overloads = overloads::Overloads::new(config.deadline);
+        let deadline = Instant::now() + config.deadline;
+        let grant = session::open((&config, &metrics), (&members, &net), &overloads, deadline).await?;
         let rpc = Rpc::new((config, metrics), (members, net), session::Session::new(grant));
         // The configuration may name one server, which may fail before the first renewal.
         rpc.learn_members().await;
@@ -137,6 +146,7 @@ impl Rpc {
         session: session::Session,
     ) -> Rpc {
         Rpc {
+            overloads: overloads::Overloads::new(config.deadline),
             config,
             metrics,
             runtime: Handle::current(),
@@ -149,6 +159,7 @@ impl Rpc {
             members,
             voters: AtomicUsize::new(1),
             has_room: AtomicBool::new(false),
+            namespace_space: Mutex::new(DiskSpace::Ample),
             has_grants: AtomicBool::new(false),
             leaderless: leaderless::Leaderless::default(),
             grants: grants::Grants::default(),
@@ -158,6 +169,7 @@ impl Rpc {
             outages: outages::Outages::default(),
             last_loss_report: losses::LastReport::default(),
             writing: throttle::Throttle::new(throttle::WRITE_HORIZON),
+            small_writing: throttle::Throttle::new(throttle::WRITE_HORIZON),
             reading: throttle::Throttle::new(throttle::READ_HORIZON),
             listener: OnceLock::new(),
             is_detached: OnceLock::new(),
@@ -251,9 +263,16 @@ impl Rpc {
         self.has_room.load(Ordering::Relaxed)
     }
 
-    /// The largest file to store inline, in bytes. It is 0 if the namespace has fewer servers than a pool has copies.
+    /// How short of disk space the namespace is.
+    pub(crate) fn namespace_space(&self) -> DiskSpace {
+        *locked(&self.namespace_space)
+    }
+
+    /// The largest file to store inline, in bytes. It is 0 if the namespace has fewer servers than a pool has copies, or is
+    /// short of disk space (`small_files_go_to_bricks_while_the_namespace_is_short_of_space`).
     pub(crate) fn inline_limit(&self) -> u64 {
         let has_copies = self.voters.load(Ordering::Relaxed) >= usize::from(self.map().most_copies());
-        if has_copies { self.config.kept_bytes.min(wire::meta::MAX_INLINE_BYTES) as u64 } else { 0 }
+        let is_allowed = has_copies && self.namespace_space() == DiskSpace::Ample;
+        if is_allowed { self.config.kept_bytes.min(wire::meta::MAX_INLINE_BYTES) as u64 } else { 0 }
     }
 }

@@ -16,10 +16,10 @@ use wire::meta::{FsReply, FsRequest, LeaseRequest, MetaCall, MetaReply, MetaRequ
 use wire::net::{CallError, Delivery};
 use wire::status::{Advice, Status};
 
-use super::Rpc;
 use super::retry::Retry;
 use super::session::RequestTime;
 use super::snapshots::virtual_inode;
+use super::{Rpc, Service};
 use crate::config::Sharing;
 use crate::error::Error;
 use crate::metrics::add;
@@ -137,8 +137,9 @@ impl Rpc {
         let asked = RequestTime::now();
         let (mut retry, mut in_doubt) = (Retry::until(&self.metrics, deadline), false);
         loop {
+            self.overloads.excuse(&mut retry, [Service::Namespace]);
             let session = self.session.id();
-            if let Some(reply) = self.look_back(request, deadline).await {
+            if let Some(reply) = self.look_back(request, retry.deadline()).await {
                 return reply.map(|reply| Answer { reply, beside: Bytes::new(), session });
             }
             if in_doubt && call.session != Some(session) && is_for_once(request, self.config.sharing) {
@@ -160,9 +161,10 @@ impl Rpc {
                 Ok(_) => return Err(Error::unexpected("the namespace", "a filesystem reply")),
                 Err(error) => error,
             };
+            self.overloads.excuse(&mut retry, [Service::Namespace]);
             match error.advice() {
                 Advice::GiveUp => return Err(Error::of_call("the namespace", error)),
-                Advice::NewSession => self.reopen_session(session, deadline).await?,
+                Advice::NewSession => self.reopen_session(session, retry.deadline()).await?,
                 Advice::Retry | Advice::RefreshMap | Advice::TryOtherCopy => {
                     in_doubt |= may_be_done(&error);
                     retry.pause("the namespace", &error).await?;

@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::time::timeout;
 use wire::brick::{RemoteRead, RemoteReader};
 use wire::id::Ino;
 use wire::layer::Layer;
@@ -18,7 +19,7 @@ use wire::status::Status;
 
 use super::leaderless::Leaderless;
 use super::session::{NO_SESSION, RequestTime, Session};
-use super::{Rpc, Stack, Validity};
+use super::{Rpc, Service, Stack, Validity};
 use crate::config::ClientConfig;
 use crate::error::Error;
 use crate::metrics::Counters;
@@ -69,13 +70,19 @@ impl RemoteReader for LayerReader {
     fn read(&self, read: RemoteRead) -> BoxFuture<'_, Result<Bytes, Status>> {
         Box::pin(async move {
             let (rpc, stack) = (self.rpc(&read.map, read.is_stale), stack_of(&read));
-            rpc.read_runs(&stack, read.index, read.range).await.map_err(|error| {
-                tracing::debug!(%error, "could not read layers for a restricted client");
-                if matches!(error, Error::Lost { .. } | Error::Corrupt { .. }) {
-                    Status::Corrupt
-                } else {
-                    Status::Busy
+            // Overload would extend the read's own deadline, but it is the client that has to wait.
+            let error = match timeout(DEADLINE, rpc.read_runs(&stack, read.index, read.range)).await {
+                Ok(Ok(bytes)) => return Ok(bytes),
+                Ok(Err(error)) => Some(error),
+                Err(_) => None,
+            };
+            tracing::debug!(?error, "could not read layers for a restricted client");
+            Err(match error {
+                Some(Error::Lost { .. } | Error::Corrupt { .. }) => Status::Corrupt,
+                _ if rpc.overloads.is_recent(Service::AnyBrick, DEADLINE) => {
+                    Status::overloaded(read.map.version())
                 }
+                _ => Status::Busy,
             })
         })
     }

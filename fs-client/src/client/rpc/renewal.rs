@@ -1,4 +1,6 @@
 //! Requests about the session and the cluster map, and the two tasks that keep both current.
+//!
+//! 1. A renewal waits for no other request of the client (`recall_outlasts_overloaded_bricks`).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,8 +10,8 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use wire::id::{BootId, BrickId, CallSeq, MapEpoch, SessionId};
 use wire::meta::{
-    ClusterReply, ClusterRequest, MetaCall, MetaReply, MetaRequest, RenewalNews, RenewalQuery, ServerInfo,
-    Timestamp,
+    ClusterReply, ClusterRequest, DiskSpace, MetaCall, MetaReply, MetaRequest, RenewalNews, RenewalQuery,
+    ServerInfo, Timestamp,
 };
 use wire::net::CallError;
 use wire::status::{Advice, Status};
@@ -17,8 +19,9 @@ use wire::version::RENEWAL_NEWS;
 
 use super::retry::Retry;
 use super::session::{self, RequestTime};
-use super::{LongPoll, Rpc};
+use super::{LongPoll, Rpc, Service};
 use crate::error::Error;
+use crate::locked;
 use crate::metrics::add;
 
 /// Longest wait for the map by a call that has failed, and is to be tried again.
@@ -43,6 +46,7 @@ impl Rpc {
         if matches!(reply, Err(CallError::Status(Status::Revoked))) {
             self.session.revoke();
         }
+        self.overloads.note_answer(Service::Namespace, &reply);
         reply
     }
 
@@ -102,7 +106,10 @@ impl Rpc {
             // The sender lives in `self`.
             _ = maps.wait_for(|map| map.epoch > seen) => {}
         }
-        self.refresh_map(seen).await;
+        // The retries of all clients would pass the overload on to the leader. The long poll still brings new maps.
+        if !retry.take_overload() {
+            self.refresh_map(seen).await;
+        }
         Ok(())
     }
 
@@ -189,7 +196,8 @@ impl Rpc {
             config.client = config.client.for_purpose(&format!("detached after session {gone}"));
         }
         let (grant, asked) =
-            session::open((&config, &self.metrics), (&self.members, &self.net), deadline).await?;
+            session::open((&config, &self.metrics), (&self.members, &self.net), &self.overloads, deadline)
+                .await?;
         self.session.absorb_map(grant.map.clone());
         let listener = self.listener().ok_or(Error::Stopping)?;
         listener.clone().session_ended(grant.session);
@@ -212,6 +220,7 @@ impl Rpc {
 
     fn absorb_servers(&self, servers: &[ServerInfo]) {
         self.voters.store(servers.iter().filter(|server| server.votes).count(), Ordering::Relaxed);
+        *locked(&self.namespace_space) = DiskSpace::of_voters(servers);
         self.members.learn(servers.iter().map(|server| server.endpoint));
     }
 

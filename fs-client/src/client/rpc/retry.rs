@@ -19,17 +19,30 @@ pub(crate) struct Retry<'a> {
     begun: Instant,
     deadline: Instant,
     wait: Duration,
+    /// Overload has moved the deadline since [`Retry::take_overload`].
+    has_met_overload: bool,
 }
 
 impl<'a> Retry<'a> {
     /// Patience until `deadline`.
     pub(crate) fn until(metrics: &'a Counters, deadline: Instant) -> Self {
-        Self { metrics, begun: Instant::now(), deadline, wait: FIRST_WAIT }
+        Self { metrics, begun: Instant::now(), deadline, wait: FIRST_WAIT, has_met_overload: false }
     }
 
     /// So much time does not count.
     pub(crate) fn excuse(&mut self, time: Duration) {
         self.deadline += time;
+    }
+
+    /// Moves the deadline if this one is later.
+    pub(super) fn extend_for_overload(&mut self, deadline: Instant) {
+        self.has_met_overload |= deadline > self.deadline;
+        self.deadline = self.deadline.max(deadline);
+    }
+
+    /// Whether the operation has met overload since the last call.
+    pub(super) fn take_overload(&mut self) -> bool {
+        std::mem::take(&mut self.has_met_overload)
     }
 
     /// Pauses begin with the shortest again.

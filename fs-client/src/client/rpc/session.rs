@@ -23,6 +23,7 @@ use wire::meta::{
 use wire::net::Net;
 use wire::status::Advice;
 
+use super::overloads::{Overloads, Service};
 use super::retry::Retry;
 use crate::config::ClientConfig;
 use crate::error::Error;
@@ -322,6 +323,7 @@ fn ttl_of(grant: &SessionGrant) -> Duration {
 pub(super) async fn open(
     (config, metrics): (&ClientConfig, &Counters),
     (members, net): (&NamespaceServers, &Net),
+    overloads: &Overloads,
     deadline: Instant,
 ) -> Result<(SessionGrant, RequestTime), Error> {
     let call = || MetaCall {
@@ -345,7 +347,10 @@ pub(super) async fn open(
         add(&metrics.meta_calls, 1);
         let attempt = retry.attempt(config.attempt_timeout);
         let asked = RequestTime::now();
-        match members.request(net, &call(), Bytes::new(), attempt).await {
+        let answer = members.request(net, &call(), Bytes::new(), attempt).await;
+        overloads.note_answer(Service::Namespace, &answer);
+        overloads.excuse(&mut retry, [Service::Namespace]);
+        match answer {
             Ok((MetaReply::Cluster(ClusterReply::Session(grant)), _)) => {
                 add(&metrics.sessions, 1);
                 tracing::info!(session = %grant.session, map = %grant.map.epoch, "opened a session");

@@ -72,6 +72,8 @@ pub(crate) struct Stack {
     pub(super) shares_timeout: bool,
     /// See [`Attr::data`].
     pub(super) known: Ranges,
+    /// See [`Attr::known_holes`].
+    pub(super) known_holes: Ranges,
     /// The size that the layers' last writes have reached, as far as it is known.
     pub(super) stored_size: u64,
     /// The holes of its lowest layer, if that is coded.
@@ -99,6 +101,7 @@ impl Stack {
             validity,
             shares_timeout: false,
             known,
+            known_holes: Ranges::default(),
             stored_size: u64::MAX,
             holes: Holes::default(),
             probed: 0..0,
@@ -117,6 +120,11 @@ impl Stack {
     /// The same layers, which have data in these bytes unless it is lost.
     pub(crate) fn with_data(self, known: Ranges) -> Stack {
         Stack { known, ..self }
+    }
+
+    /// The same layers, which show only zeros in these bytes.
+    pub(crate) fn with_known_holes(self, known_holes: Ranges) -> Stack {
+        Stack { known_holes, ..self }
     }
 
     /// The layer with this data number.

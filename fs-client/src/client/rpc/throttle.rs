@@ -24,7 +24,7 @@ use wire::id::BrickId;
 use crate::locked;
 use crate::stuck::waiting_for;
 
-/// Shorter transfers neither wait nor count.
+/// Shorter transfers neither wait nor count. A shorter write costs a seek, so it asks for this size.
 const BULK_BYTES: u64 = wire::net::BULK_BYTES as u64;
 /// Another transfer may begin while the bytes in flight exceed the recent arrivals by at most this much for one brick,
 const BRICK_SPARE_BYTES: u64 = 512 << 10;
@@ -191,6 +191,9 @@ impl Throttle {
         if bytes < BULK_BYTES {
             return Some(Turn { brick: first, excused, bytes, counted: None, arrived: None });
         }
+        if let Some(brick) = self.begin_at_once(choice, bytes) {
+            return Some(Turn { brick, excused, bytes, counted: Some(self.clone()), arrived: None });
+        }
         let (tell, mut told) = oneshot::channel();
         {
             let line = &mut locked(&self.0).line;
@@ -208,6 +211,11 @@ impl Throttle {
             }
             waiting_for(|| format!("its turn with brick {first}: earlier transfers are in flight"));
         }
+    }
+
+    fn begin_at_once(&self, choice: &[BrickId], bytes: u64) -> Option<BrickId> {
+        let mut state = locked(&self.0);
+        if state.line.is_empty() { state.gauges.begin(choice, bytes, Instant::now()) } else { None }
     }
 
     fn end(&self, brick: BrickId, bytes: u64, arrived: Option<u64>) {

@@ -17,6 +17,7 @@
 
 mod attributes;
 mod dirty;
+mod holes;
 #[cfg(test)]
 mod simulation;
 mod unstable;
@@ -36,6 +37,7 @@ pub(crate) use unstable::Content;
 use super::lease::WriteLease;
 use attributes::Unflushed;
 use dirty::Dirty;
+use holes::HoleLog;
 use unstable::{Extent, Stage, Unstable, overlapping};
 
 /// A file with more dirty bytes than this sends them, even if no piece is whole.
@@ -90,6 +92,7 @@ struct Flight {
 #[derive(Debug, Default)]
 pub(crate) struct Writeback {
     pub(crate) lease: WriteLease,
+    pub(crate) holes: HoleLog,
     dirty: Dirty,
     flights: BTreeMap<u64, Flight>,
     /// The sum of their `window_bytes`. Scattered writes make thousands of flights, and each write needs the sum.
@@ -243,6 +246,7 @@ impl Writeback {
     pub(crate) fn write(&mut self, offset: u64, data: &[u8], now: Timestamp) {
         let write = self.unflushed.wrote(offset + data.len() as u64, now);
         self.dirty.insert(offset, data, write);
+        self.holes.touch(offset..offset + data.len() as u64);
         if self.dirty.total() > MAX_DIRTY_BYTES {
             self.hurry();
         }
@@ -375,10 +379,16 @@ impl Writeback {
             matches!(stage, Stage::Acknowledged { holders, ack }
                 if *ack <= round.ack && round.holders.contains(holders) && judge(holders) == Verdict::Durable)
         };
-        let data = self.unstable.within(&(0..u64::MAX)).filter(|(_, extent)| extent.content.data_bytes() > 0);
-        let confirmed = data.filter(|(_, extent)| is_confirmed(&extent.stage));
-        let confirmed: Ranges = confirmed.map(|(at, extent)| at..at + extent.content.len()).collect();
-        self.add_committed_data(confirmed.iter());
+        let mut data = Ranges::default();
+        let mut holes = Ranges::default();
+        for (at, extent) in
+            self.unstable.within(&(0..u64::MAX)).filter(|(_, extent)| is_confirmed(&extent.stage))
+        {
+            let confirmed = if extent.content.data_bytes() > 0 { &mut data } else { &mut holes };
+            confirmed.insert(at..at + extent.content.len());
+        }
+        self.add_committed_data(data.iter());
+        self.holes.add_punched(&holes);
         let size = self.stored.0;
         self.unstable.advance(|stage, end| match &stage {
             Stage::Acknowledged { holders, ack } if *ack <= round.ack && round.holders.contains(holders) => {
@@ -422,6 +432,9 @@ impl Writeback {
     /// The namespace has stored a flush. [`Writeback::stored`] follows.
     pub(crate) fn flushed(&mut self, flushing: &Flushing) {
         self.unflushed.flushed(flushing);
+        if self.unflushed.written().is_none() {
+            self.holes = HoleLog::default();
+        }
     }
 
     /// The namespace has stored all data up to a flush inline.

@@ -66,6 +66,7 @@ fn attr_of(dir: &Attr) -> Attr {
         layered: false.into(),
         is_volume: false.into(),
         data: Default::default(),
+        known_holes: Default::default(),
         written: Default::default(),
         ..*dir
     }

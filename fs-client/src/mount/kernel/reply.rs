@@ -402,6 +402,7 @@ pub(super) mod tests {
             layered: false.into(),
             is_volume: false.into(),
             data: Default::default(),
+            known_holes: Default::default(),
             written: Default::default(),
         }
     }

@@ -5,11 +5,16 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use tokio::sync::{Mutex, oneshot};
+use tokio::time::Instant;
 use wire::id::{DataVersion, Ino, SessionId};
 use wire::job::Job;
 use wire::meta::{LeaseRecalls, MAX_LEASE_BATCH, RecalledFor, Written};
+
+/// How long a holder's report of overload counts. The holder repeats it with each repeated recall.
+const OVERLOAD_COUNTS_FOR: Duration = Duration::from_secs(10);
 
 /// The recalls, glimpses and jobs that the leader has yet to deliver to one session.
 #[derive(Debug, Default)]
@@ -29,6 +34,8 @@ pub struct WriteLeases {
     /// The number of the last glimpse.
     glimpses: u64,
     awaited: HashMap<u64, (SessionId, oneshot::Sender<Option<Written>>)>,
+    /// When a holder has last reported that overload delays a recall.
+    overload_reported: Option<Instant>,
 }
 
 impl WriteLeases {
@@ -52,6 +59,16 @@ impl WriteLeases {
     pub fn recall(&mut self, holder: SessionId, ino: Ino, grant: DataVersion, reason: RecalledFor) {
         let queued = self.outboxes.entry(holder).or_default().leases.entry(ino).or_insert((grant, reason));
         *queued = (grant, reason).max(*queued);
+    }
+
+    /// Records a holder's report that overload delays a recall.
+    pub fn note_overload(&mut self, now: Instant) {
+        self.overload_reported = Some(now);
+    }
+
+    /// Whether overload delays any recall.
+    pub fn is_delayed_by_overload(&self, now: Instant) -> bool {
+        self.overload_reported.is_some_and(|reported| now < reported + OVERLOAD_COUNTS_FOR)
     }
 
     /// Queues a job for its worker.
@@ -147,6 +164,16 @@ mod tests {
         assert!(answer.try_recv().is_err());
         leases.glimpsed(A, 11, None);
         assert_eq!(answer.try_recv(), Ok(None));
+    }
+
+    #[test]
+    fn report_of_overload_expires() {
+        let mut leases = WriteLeases::default();
+        let now = Instant::now();
+        assert!(!leases.is_delayed_by_overload(now));
+        leases.note_overload(now);
+        assert!(leases.is_delayed_by_overload(now + OVERLOAD_COUNTS_FOR / 2));
+        assert!(!leases.is_delayed_by_overload(now + OVERLOAD_COUNTS_FOR));
     }
 
     #[test]

@@ -121,6 +121,7 @@ fn replace_data(txn: &mut Txn<'_>, ino: Ino, source: &Inode, backing: Backing) -
     inode.allocated_bytes = if is_filled { whole } else { source.allocated_bytes.min(whole) };
     inode.layout = source.layout;
     inode.data = source.data.within(0..backing.limit).into();
+    inode.known_holes = source.known_holes.within(0..backing.limit).into();
     inode.epochs = Default::default();
     inode.overwrites = Default::default();
     inode.written = true;

@@ -6,15 +6,15 @@
 //! 1. A flush or release under a grant that the session does not hold changes nothing (`late_flush_changes_nothing`).
 //! 2. Every grant writes the inode, so the leader recalls the read leases on it (`grant_recalls_read_leases`).
 //! 3. A lease that ends with its session changes the ctime, because the bricks may have writes that no flush has
-//!    reported (`lost_writer_changes_the_ctime`).
+//!    reported (`lost_writer_changes_the_ctime`). For the same reason the file forgets its known holes
+//!    (`lost_writer_leaves_no_known_hole`).
 
 use wire::id::{DataVersion, Ino, MapEpoch, SessionId};
 use wire::layer::Layer;
 use wire::meta::{
-    Denial, FileLease, FileState, Flush, FsReply, LeaseRequest, LegacyFlush, MAX_DATA_RANGES,
+    Attr, Denial, FileLease, FileState, Flush, FsReply, LeaseRequest, LegacyFlush, MAX_DATA_RANGES,
     MAX_FLUSHED_RANGES, MAX_LEASE_BATCH, Storage, Timestamp, WriteMode, Written,
 };
-use wire::ranges::Ranges;
 use wire::status::{FsError, Status};
 use wire::version::{Added, LOSS_DETECTION, ORDERED_DATA};
 
@@ -62,6 +62,7 @@ pub fn note_lost_holder(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode) -> TxnRe
         return Ok(());
     }
     inode.ctime = ctime;
+    inode.known_holes = Default::default();
     txn.put_inode(ino, inode)
 }
 
@@ -144,14 +145,15 @@ fn acquire(
 }
 
 fn flush(txn: &mut Txn<'_>, session: SessionId, flush: &Flush) -> TxnResult<FsReply> {
-    let Flush { ino, grant, ref storage, written, ref data, ref then, release } = *flush;
+    let Flush { ino, grant, ref storage, written, ref data, ref holes, ref then, release } = *flush;
     let (inode, mut lease) = (regular(txn, ino)?, get(txn, ino)?);
     if !lease.holds(session, grant) {
         return Ok(FsReply::Superseded);
     }
     let truncates = then.is_some_and(|then| then.changes.size.is_some());
     let needs_exclusive = truncates || storage.is_some();
-    if (needs_exclusive && lease.mode == WriteMode::Shared) || data.len() > MAX_FLUSHED_RANGES {
+    let most_ranges = data.len().max(holes.untouched.len()).max(holes.punched.len());
+    if (needs_exclusive && lease.mode == WriteMode::Shared) || most_ranges > MAX_FLUSHED_RANGES {
         return Err(Status::Malformed.into());
     }
     if matches!(storage, Some(Storage::Inline(_)))
@@ -204,15 +206,17 @@ fn flush(txn: &mut Txn<'_>, session: SessionId, flush: &Flush) -> TxnResult<FsRe
         None => {}
     }
     if let Some(written) = written.filter(|_| txn.map.version() >= LOSS_DETECTION) {
-        record_writes(txn, ino, data, written.end)?;
+        record_writes(txn, flush, written.end)?;
     }
     let report = written.map_or(LegacyFlush::NOTHING, |written| to_legacy_flush(written, inode.ctime));
     files::apply_flush(txn, session, ino, &report, then.as_ref(), release)?;
     reply(txn, session, ino)
 }
 
-/// Records where the bricks have committed data, and under which map. The file is about to grow to `end`.
-fn record_writes(txn: &mut Txn<'_>, ino: Ino, data: &Ranges, end: u64) -> TxnResult<()> {
+/// Records where the bricks have committed data, under which map, and which holes are left. The file is about to grow to
+/// `end`.
+fn record_writes(txn: &mut Txn<'_>, flush: &Flush, end: u64) -> TxnResult<()> {
+    let Flush { ino, ref data, ref holes, .. } = *flush;
     let mut inode = txn.inode(ino)?;
     if inode.is_inline() {
         return Ok(());
@@ -220,6 +224,10 @@ fn record_writes(txn: &mut Txn<'_>, ino: Ino, data: &Ranges, end: u64) -> TxnRes
     let size = inode.size.max(end);
     inode.data.extend(data.iter().map(|range| range.start..range.end.min(size)));
     inode.data.keep_longest(MAX_DATA_RANGES);
+    // A dead writer may have left data past the size.
+    let growth = if inode.dirty_tail { size..size } else { inode.size..size };
+    inode.known_holes = holes.applied_to(&inode.known_holes, growth).into();
+    inode.known_holes.keep_longest(Attr::MAX_KNOWN_HOLES);
     let top = Layer { written: inode.epochs, ..Layer::base(ino, inode.layout) };
     inode.epochs = txn.map.written_now(&top, inode.size).into();
     layers::note_overwrites(txn, ino, &mut inode, data)

@@ -21,7 +21,7 @@ use crate::sync::lock;
 /// The entries of all pages in a reply take about this many bytes at most. A frame also has space for one more entry
 /// and the attributes of each directory.
 const BATCH_BYTES: usize = 640 << 10;
-/// An upper bound of an entry's size with its attributes and versions, without its name and its ranges of data.
+/// An upper bound of an entry's size with its attributes and versions, without its name and its ranges of data and holes.
 const ENTRY_BYTES: usize = 220;
 /// An upper bound of the size of such a range.
 const RANGE_BYTES: usize = 18;
@@ -46,7 +46,7 @@ impl Pages {
 
     fn push(&mut self, page: LeasedPage) {
         for entry in &page.page.entries {
-            let ranges = entry.attr.as_ref().map_or(0, |attr| attr.data.len());
+            let ranges = entry.attr.as_ref().map_or(0, |attr| attr.data.len() + attr.known_holes.len());
             self.bytes += ENTRY_BYTES + entry.name.as_bytes().len() + ranges * RANGE_BYTES;
         }
         self.pages.push(page);

@@ -4,6 +4,8 @@
 //! 1. A reply waits until no session uses a cached copy from before the changes that the reply may show
 //!    (`stopped_holder_delays_only_what_shows_its_inodes`).
 //! 2. A lookup of a contended inode still leases its entry (`lookup_of_a_contended_inode_leases_its_entry`).
+//! 3. While overload delays a recall, a request that has waited too long gets `Overloaded` in place of `Busy`. Its client
+//!    then keeps waiting. Queues and pauses make requests depend on recalls of other files, so this applies to all files.
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -69,6 +71,25 @@ fn decode_lease_request(payload: &[u8]) -> Result<Option<ReadLeaseRequest>, Stat
 impl Coherence {
     /// Handles a request about files. Returns the reply, and the payload with its lease grant.
     pub(crate) async fn fs_under_lease(
+        &self,
+        header: RequestHeader,
+        request: FsRequest,
+        payload: &[u8],
+    ) -> (Result<FsReply, Status>, Bytes) {
+        if matches!(request, FsRequest::ReportOverload(_)) {
+            let session = self.session(header.session);
+            let noted = session.map(|_| lock(&self.leader.write_leases).note_overload(Instant::now()));
+            return (noted.map(|()| FsReply::Done), Bytes::new());
+        }
+        let (reply, grant) = self.fs_after_recalls(header, request, payload).await;
+        let is_delayed = || lock(&self.leader.write_leases).is_delayed_by_overload(Instant::now());
+        match reply {
+            Err(Status::Busy) if is_delayed() => (Err(Status::overloaded(self.ctx.map().version())), grant),
+            reply => (reply, grant),
+        }
+    }
+
+    async fn fs_after_recalls(
         &self,
         header: RequestHeader,
         request: FsRequest,

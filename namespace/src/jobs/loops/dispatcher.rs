@@ -6,6 +6,7 @@
 //! 3. A worker's copy rate serves all its jobs, so a worker with a rebuild gets no further conversion.
 //! 4. For the same reason, a job waits until the next `sweep` for an idle worker while some servers have none
 //!    (`conversions_spread_over_the_servers`).
+//! 5. No job gets a worker while background work is paused. The workers keep the jobs that they have.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -14,6 +15,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use tracing::warn;
 use wire::id::{ChainId, SessionId};
 use wire::map::ClusterMap;
+use wire::rate_limit::BackgroundRate;
 use wire::version::Added;
 
 use crate::command::Op;
@@ -141,6 +143,9 @@ impl Dispatcher {
 
     fn choose(&mut self, map: &ClusterMap, running: &[Assignment], is_sweep: bool) -> Result<Choices, Error> {
         let mut choices = Choices::default();
+        if *map.background == BackgroundRate::Paused {
+            return Ok(choices);
+        }
         for running in running {
             choices.loads.entry(running.worker).or_default().add(running.key.queue);
         }

@@ -4,6 +4,7 @@
 //! 1. An entry stays in the list until its file has all its conversions, or the walk of its tree has ended. A new leader
 //!    begins the walks again (`moved_file_is_converted_by_a_worker`).
 //! 2. The walks and the list take turns, so a large tree delays no other file.
+//! 3. The scanner rests while background work is paused.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,6 +15,7 @@ use tracing::warn;
 use wire::id::Ino;
 use wire::meta::FileKind;
 use wire::meta::conversion::{ScanAction, TreeCursor, TreeScan};
+use wire::rate_limit::BackgroundRate;
 use wire::status::Status;
 
 use crate::config::SCAN_STEPS;
@@ -59,7 +61,8 @@ pub async fn run(jobs: Arc<Jobs>, mut stop: Stop) {
     let rounds = async {
         loop {
             ended.mark_unchanged();
-            let pass = if ctx.is_rolled_back() { Ok(false) } else { scanner.pass().await };
+            let is_paused = *ctx.map().background == BackgroundRate::Paused;
+            let pass = if is_paused || ctx.is_rolled_back() { Ok(false) } else { scanner.pass().await };
             let has_more =
                 pass.inspect_err(|status| warn!(%status, "could not scan for conversions; retrying"));
             if has_more != Ok(true) {

@@ -15,6 +15,7 @@ use wire::map::{ClusterMap, DEFAULT_NAME, Pool};
 use wire::meta::{
     Class, ClassSetting, Cold, FileKind, MAX_CLASS_SETTINGS, MAX_CLASSES, PoolRejection, PoolReply,
 };
+use wire::version::SMALL_CHAINS;
 
 use crate::bricks::chain::pools::{check_name, shortened};
 use crate::bricks::replicated::pools::{self, Failure};
@@ -28,6 +29,10 @@ use crate::txn::{Txn, TxnResult, load};
 
 /// The chains of a file with one copy. The loss of a disk then damages only a part of the large files.
 pub const UNREPLICATED_STRIPE: u16 = 4;
+/// The most chains of any other file. A lost chain or a slow disk then affects only a part of the large files.
+const MAX_STRIPE: u16 = 32;
+/// 2^64 divided by the golden ratio. Its consecutive multiples spread evenly over all numbers of 64 bits.
+const GOLDEN_STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 /// The most bytes of a path in a listing, so that all settings fit into one reply.
 const LISTED_PATH_BYTES: usize = 512;
 
@@ -80,9 +85,23 @@ pub fn of_inode(state: &dyn Read, classes: &Classes, ino: Ino) -> TxnResult<Clas
 /// The layout of a file's new data in a replicated pool. `template` gives the chunk size.
 pub fn layout_in(map: &ClusterMap, pool: PoolId, ino: Ino, template: FileLayout) -> FileLayout {
     let table = map.pool(pool).and_then(|pool| pool.current).or(map.current).unwrap_or_default();
-    let stripe = if map.is_unreplicated(table.pool()) { UNREPLICATED_STRIPE } else { 0 };
-    // Consecutive files begin on consecutive chains. Only the low bits matter.
-    FileLayout { table, seed: ino.0 as u32, stripe, ..template }
+    let is_limited = map.version() >= SMALL_CHAINS;
+    let stripe = if map.is_unreplicated(table.pool()) {
+        UNREPLICATED_STRIPE
+    } else if is_limited {
+        MAX_STRIPE
+    } else {
+        0
+    };
+    let width = map.table(table).map_or(0, <[_]>::len);
+    let seed = if is_limited && width > usize::from(MAX_STRIPE) {
+        // Consecutive files begin far apart, because neighbouring stripes would share all chains but one.
+        ((u128::from(ino.0.wrapping_mul(GOLDEN_STEP)) * width as u128) >> 64) as u32
+    } else {
+        // Consecutive files begin on consecutive chains. Only the low bits matter.
+        ino.0 as u32
+    };
+    FileLayout { table, seed, stripe, ..template }
 }
 
 /// The layout of a new file in a directory.
@@ -210,5 +229,38 @@ pub fn forget(txn: &mut Txn<'_>, dir: Ino) -> TxnResult<()> {
         change(txn, |classes| drop(classes.dirs.remove(&dir)))
     } else {
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use wire::id::{ChainId, ClusterId};
+
+    use super::*;
+
+    const WIDTH: u32 = 1152;
+
+    /// How many of so many consecutive files use each chain for their first `bytes`.
+    fn users(map: &ClusterMap, files: u64, bytes: u64) -> Vec<u32> {
+        let mut users = vec![0; WIDTH as usize];
+        for ino in (1 << 40..).take(files as usize).map(Ino) {
+            let layout = layout_in(map, PoolId::DEFAULT, ino, FileLayout::default());
+            layout.chains_of(map, 0..bytes).for_each(|chain| users[chain.0 as usize] += 1);
+        }
+        users
+    }
+
+    #[test]
+    fn narrow_stripes_spread_over_all_chains() {
+        let mut map = ClusterMap::new(ClusterId([1; 16]), 2);
+        map.add_table((0..WIDTH).map(ChainId).collect());
+        assert_eq!(users(&map, 1, 1 << 40).iter().sum::<u32>(), WIDTH);
+        map.raise_version(SMALL_CHAINS);
+        assert_eq!(users(&map, 1, 1 << 40).iter().sum::<u32>(), 32);
+        // Both give a chain 10 files on average.
+        for (files, bytes) in [(360, 1 << 40), (11_520, 1)] {
+            let users = users(&map, files, bytes);
+            assert!(users.iter().all(|count| (7..=13).contains(count)), "{users:?}");
+        }
     }
 }

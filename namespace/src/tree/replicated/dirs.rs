@@ -146,6 +146,7 @@ pub fn new_inode(
         layered: false.into(),
         is_volume: false.into(),
         data: Default::default(),
+        known_holes: Default::default(),
         epochs: Default::default(),
         overwrites: Default::default(),
         parent,

@@ -1,12 +1,15 @@
 //! Changes attributes, creates and truncates files, and applies the attribute flushes of writers.
 
+use std::ops::Range;
+
 use wire::chunk::{BLOCK_BYTES, MAX_FILE_BYTES};
 use wire::id::{Ino, SessionId};
 use wire::meta::{
-    Access, AttrChanges, DeferredSetAttr, FileKind, FsReply, LegacyFlush, Name, NewInode, ReservationChange,
-    SetTime, Timestamp, What,
+    Access, Attr, AttrChanges, DeferredSetAttr, FileKind, FsReply, LegacyFlush, Name, NewInode,
+    ReservationChange, SetTime, Timestamp, What,
 };
 use wire::status::FsError;
+use wire::version::LOSS_DETECTION;
 
 use crate::bricks::replicated::truncations::{self, Targets};
 use crate::store::layers::stack_of;
@@ -99,6 +102,10 @@ fn resize(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &mut Inode, si
     if size <= inode.size {
         inode.reserved.release(size..u64::MAX);
         inode.data.remove(size..u64::MAX);
+        inode.known_holes.remove(size..u64::MAX);
+    } else {
+        let growth = inode.size..size;
+        add_hole(txn, inode, growth);
     }
     if size == 0 {
         inode.epochs = Default::default();
@@ -132,6 +139,14 @@ fn resize(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &mut Inode, si
     inode.mtime = inode.ctime;
     inode.mtime_set = None;
     Ok(())
+}
+
+/// Records a hole at the end of a file, unless a dead writer may have left data there. The caller writes the inode.
+pub fn add_hole(txn: &Txn<'_>, inode: &mut Inode, hole: Range<u64>) {
+    if txn.map.version() >= LOSS_DETECTION && !inode.is_inline() && !inode.dirty_tail {
+        inode.known_holes.insert(hole);
+        inode.known_holes.keep_longest(Attr::MAX_KNOWN_HOLES);
+    }
 }
 
 /// Reserves or releases a range of a file.

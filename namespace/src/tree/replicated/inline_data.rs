@@ -159,6 +159,8 @@ pub fn end_move(
         delete(txn, ino, &mut inode);
         if txn.map.version() >= wire::version::LOSS_DETECTION {
             inode.data.insert(0..inode.size.min(content.bytes.len() as u64));
+            let tail = content.bytes.len() as u64..inode.size;
+            files::add_hole(txn, &mut inode, tail);
             inode.epochs = txn.map.written_now(&inode.attr(ino).plain_layer(), 0).into();
         }
         // The new ctime supersedes every reply that shows the file as inline.

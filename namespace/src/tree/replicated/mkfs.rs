@@ -62,6 +62,7 @@ pub(crate) fn create(
         layered: false.into(),
         is_volume: false.into(),
         data: Default::default(),
+        known_holes: Default::default(),
         epochs: Default::default(),
         overwrites: Default::default(),
         parent: Ino::ROOT,

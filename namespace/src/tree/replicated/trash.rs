@@ -268,6 +268,7 @@ fn make(txn: &mut Txn<'_>, parent: Ino, name: &Name, (like, model): (Ino, &Inode
         next_cookie: FIRST_COOKIE,
         is_volume: false.into(),
         data: Default::default(),
+        known_holes: Default::default(),
         epochs: Default::default(),
         overwrites: Default::default(),
         ..model.clone()

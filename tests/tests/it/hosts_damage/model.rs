@@ -21,6 +21,8 @@ const PIECE: usize = 512 << 10;
 const LARGE: usize = 65 * MIB;
 const LIVE_FILES: usize = 7;
 const SNAPSHOTS: usize = 2;
+/// A file knows at most 12 holes, and each write or growth adds at most one.
+const CHANGES_WITH_KNOWN_HOLES: usize = 12;
 /// The directory of the volume in the filesystem.
 const VOLUME: &str = "data";
 
@@ -29,10 +31,14 @@ const VOLUME: &str = "data";
 struct Content {
     size: usize,
     pieces: BTreeMap<usize, Vec<u8>>,
+    changes: usize,
+    /// A clone that shares blocks records no holes.
+    is_clone: bool,
 }
 
 impl Content {
     fn write(&mut self, mut at: usize, mut bytes: &[u8]) {
+        self.changes += 1;
         self.size = self.size.max(at + bytes.len());
         while !bytes.is_empty() {
             let (part, rest) = bytes.split_at(bytes.len().min(PIECE - at % PIECE));
@@ -48,7 +54,13 @@ impl Content {
         if let Some(last) = self.pieces.get_mut(&(size / PIECE)) {
             last[size % PIECE..].fill(0);
         }
+        self.changes += 1;
         self.size = size;
+    }
+
+    /// Whether the namespace is certain to know a piece as a hole.
+    fn is_known_hole(&self, number: usize) -> bool {
+        !self.pieces.contains_key(&number) && !self.is_clone && self.changes <= CHANGES_WITH_KNOWN_HOLES
     }
 }
 
@@ -142,7 +154,7 @@ impl Model {
             Ok(())
         };
         self.live.insert(name.clone(), Content::default());
-        self.edit(&name, copy, |clone| *clone = content)
+        self.edit(&name, copy, |clone| *clone = Content { is_clone: true, ..content })
     }
 
     /// Makes so many random changes to the live files.
@@ -244,7 +256,7 @@ impl Model {
         (0..count).filter_map(|_| self.rng.pick(&needles).map(|needle| needle.to_vec())).collect()
     }
 
-    /// Reads every file from the bricks. A wrong byte, and any error but `EIO`, fails the test.
+    /// Reads every file from the bricks. A wrong byte, an error in a known hole, and any error but `EIO` fail the test.
     pub fn read_all(&self) -> Result<Failures> {
         let saved = self.snapshots.iter().flat_map(|(snapshot, files)| {
             files.iter().map(move |(name, content)| (format!(".snapshots/{snapshot}/{name}"), content))
@@ -271,7 +283,9 @@ fn failed_pieces(path: &Path, content: &Content) -> Result<BTreeSet<usize>> {
         let expected = &content.pieces.get(&number).unwrap_or(&zeros)[..len];
         match file.read_exact_at(&mut buffer[..len], (number * PIECE) as u64) {
             Ok(()) => ensure!(buffer[..len] == *expected, "piece {number} has wrong bytes"),
-            Err(error) if is_io_error(&error) => drop(failed.insert(number)),
+            Err(error) if is_io_error(&error) && !content.is_known_hole(number) => {
+                drop(failed.insert(number))
+            }
             Err(error) => return Err(error).with_context(|| format!("cannot read piece {number}")),
         }
     }

@@ -438,6 +438,9 @@ pub enum FsRequest {
     InSnapshot(Added<4, Box<SnapshotRead>>),
     /// Reads the total and free space of a pool, without regard to quotas. -> `StatFs`
     PoolSpace(Added<4, crate::id::PoolId>),
+    /// Reports that overloaded bricks delay the release of a recalled write lease. For some seconds, the leader then
+    /// answers requests that have waited too long with [`Overloaded`](crate::status::Status::Overloaded). -> `Done`
+    ReportOverload(Added<5, ()>),
 }
 
 impl FsRequest {
@@ -517,6 +520,7 @@ impl FsRequest {
             | Grant(_)
             | ListDirs(_)
             | InSnapshot(_)
+            | ReportOverload(_)
             | TakeAppendLease { .. }
             | ReleaseAppendLease { .. } => false,
             Open { access, .. } | Close { access, .. } => *access == Access::Write,
@@ -552,6 +556,23 @@ impl FsRequest {
             | FlushDelegated { .. }
             | SetTrash { .. } => true,
         }
+    }
+
+    /// Whether a leader without disk space rejects the request. It accepts those that finish earlier work or free space.
+    pub fn adds_to_state(&self) -> bool {
+        use FsRequest::*;
+        matches!(
+            self,
+            Create { .. }
+                | CreateUnnamed { .. }
+                | Mkdir { .. }
+                | Mknod { .. }
+                | Symlink { .. }
+                | Link { .. }
+                | SetXattr { .. }
+                | TakeDelegation { .. }
+                | TakeDelegations(_)
+        )
     }
 
     /// The directories whose entries the request changes.

@@ -74,7 +74,8 @@ impl Plan {
         } else {
             Vec::new()
         };
-        Plan { range, file, stack: state.stack(inode).for_program(), wanted, overlay }
+        let stack = state.stack(inode).for_program().with_known_holes(state.known_holes());
+        Plan { range, file, stack, wanted, overlay }
     }
 
     /// Whether a piece may come from a lower layer. A truncation can uncover old bytes there, instead of shortening the

@@ -88,6 +88,8 @@ impl Copier {
         let mut absent = task.data.0.clone();
         let mut data_bytes = 0;
         while let Some(chunk) = listing.next_batch(1).await?.pop() {
+            // The survey moves no data, but stops for a pause.
+            self.files.jobs.limit.passed(0).await;
             let start = source.start_of(chunk.index);
             let in_file = |offset: u32| (start + u64::from(offset)).min(task.size);
             let extents = self.data_in(source, chunk).await?;

@@ -4,6 +4,8 @@
 //! 1. The client runs a job once, however often the leader repeats it (`repeated_job_starts_once`).
 //! 2. It sends a job's requests only in the session that has the job, and with the map that fences earlier workers.
 //! 3. It stops a conversion or a rebuild that the leader has cancelled (`cancelled_job_stops`).
+//! 4. All jobs follow the administrator's limit. A paused job has no request in flight and holds no lock
+//!    (`jobs_follow_the_background_limit`).
 
 mod convert;
 mod rebuild;
@@ -21,7 +23,7 @@ use wire::id::{ChainId, Ino, MapEpoch, SessionId};
 use wire::job::{Job, JobOutcome, JobReport, Task};
 use wire::layout::FileLayout;
 use wire::meta::{FsReply, FsRequest, LeaseRequest};
-use wire::rate_limit::RateLimit;
+use wire::rate_limit::{BackgroundLimit, RateLimit};
 use wire::version::Added;
 
 use super::Files;
@@ -52,6 +54,8 @@ pub(crate) struct Jobs {
     known: Mutex<Known>,
     /// The limit of all conversions and rebuilds together.
     pub(crate) copy_rate: OnceLock<RateLimit>,
+    /// The administrator's limit on all jobs together.
+    pub(super) limit: BackgroundLimit,
 }
 
 impl Jobs {
@@ -93,6 +97,18 @@ struct Copier {
 }
 
 impl Files {
+    /// Gives the jobs the limit of each new map, until the client stops.
+    pub(super) async fn keep_limiting_jobs(self: Arc<Self>) {
+        let mut maps = self.rpc.session.map_changes();
+        loop {
+            self.jobs.limit.set(*self.rpc.map().background);
+            tokio::select! {
+                Ok(()) = maps.changed() => {}
+                () = self.rpc.stopped() => return,
+            }
+        }
+    }
+
     /// Runs a job of a session in the background, unless it has started before.
     pub(super) fn start_job(self: &Arc<Self>, session: SessionId, job: &Job) {
         let (assignment, task) = (Assignment { session, id: job.id, map: job.map }, job.task.clone());
@@ -165,8 +181,9 @@ impl Copier {
         reply.inspect_err(|error| tracing::debug!(job = id, %error, "could not report a job")).ok()
     }
 
-    /// Runs work that copies so many bytes. It takes at least their time at the copy rate.
+    /// Runs work that copies so many bytes. It takes at least their time at the copy rate and at the administrator's limit.
     async fn paced<T>(&self, bytes: u64, work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+        self.files.jobs.limit.passed(bytes).await;
         let pace = async {
             if let Some(rate) = self.files.jobs.copy_rate.get() {
                 rate.passed(bytes).await;

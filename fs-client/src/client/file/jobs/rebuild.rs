@@ -29,7 +29,7 @@ use wire::meta::ClusterRequest;
 use wire::version::{Added, PARTIAL_REBUILDS};
 
 use super::Copier;
-use crate::client::rpc::Change;
+use crate::client::rpc::{Change, Urgency};
 use crate::error::Error;
 use crate::locked;
 
@@ -86,8 +86,7 @@ impl Copier {
             let (seen, begun) = (rpc.map().epoch, Instant::now());
             let holders = rebuild.holders()?;
             let undecodable = rebuild.pass().await?;
-            let bricks = holders.replicas.iter().map(|holder| holder.brick).collect();
-            let commits = rpc.commit(bricks, rpc.deadline()).await;
+            let commits = rpc.commit(std::slice::from_ref(&holders), Urgency::Now, &mut rpc.retry()).await;
             if let Some((_, error)) = commits.failure() {
                 return Err(error.clone());
             }
@@ -134,6 +133,8 @@ impl Rebuild {
     async fn pass(&self) -> Result<BTreeSet<Ino>, Error> {
         let (mut after, mut running, mut undecodable) = (None, JoinSet::new(), BTreeSet::new());
         loop {
+            // A listing moves no data, but waits during a pause.
+            self.copier.files.jobs.limit.passed(0).await;
             let (stripes, last) = self.page(after).await?;
             for (stripe, fragments) in stripes {
                 while running.len() >= MAX_STRIPES

@@ -46,7 +46,8 @@ impl Namespace {
     /// Like [`Self::until_told`], but fails at the configured deadline.
     pub(super) async fn until_told_in_time(&self, upto: u64) -> Result<(), Error> {
         let deadline = self.rpc.config.deadline;
-        timeout(deadline, self.until_told(upto)).await.map_err(|_| Error::Deadline {
+        let done = self.rpc.overloads.wait(&mut self.rpc.retry(), self.until_told(upto)).await;
+        done.ok_or_else(|| Error::Deadline {
             what: "the namespace to apply delegated operations".to_owned(),
             waited_ms: deadline.as_millis() as u64,
             last: "it does not answer".to_owned(),

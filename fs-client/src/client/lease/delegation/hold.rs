@@ -19,7 +19,7 @@ use super::super::read::Listing;
 use super::grants::Purpose;
 use super::removals::Subdirs;
 use super::{Delegations, Namespace, State};
-use crate::client::rpc::reads_file;
+use crate::client::rpc::{Service, reads_file};
 use crate::error::Error;
 use crate::locked;
 use crate::stuck::waiting_for;
@@ -310,6 +310,7 @@ impl Namespace {
                 return Ok(None);
             }
             let now = Instant::now();
+            let deadline = self.rpc.overloads.extended(deadline, [Service::Namespace]);
             if now >= deadline {
                 return Err(Error::Deadline {
                     what: "the namespace to apply earlier delegated operations".to_owned(),

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use tokio::time::{Instant, timeout, timeout_at};
 use wire::id::{DirCookie, Ino, SessionId};
 use wire::meta::{
-    Attr, AttrChanges, DelegatedOp, FileKind, KernelCheck, LEASE, MAX_SYMLINK_BYTES, MAX_UNFLUSHED_STEPS,
-    Name, NewInode, RenameMode, SeenEntry, SetTime, Timestamp,
+    Attr, AttrChanges, DelegatedOp, DiskSpace, FileKind, KernelCheck, LEASE, MAX_SYMLINK_BYTES,
+    MAX_UNFLUSHED_STEPS, Name, NewInode, RenameMode, SeenEntry, SetTime, Timestamp,
 };
 use wire::status::FsError;
 
@@ -70,6 +70,20 @@ impl Namespace {
         if guards::is_guarded() { None } else { self.in_delegation(ino, work) }
     }
 
+    /// The same for a change that adds an entry. The leader could not reject it afterwards, so it goes to the leader while
+    /// the namespace has no space (`full_namespace_rejects_delegated_creates_and_takes_removals`).
+    fn create_in_delegation<T>(
+        &self,
+        ino: Ino,
+        work: impl FnOnce(&mut State, When) -> Option<T>,
+    ) -> Option<T> {
+        if self.rpc.namespace_space() == DiskSpace::Exhausted {
+            None
+        } else {
+            self.change_in_delegation(ino, work)
+        }
+    }
+
     /// Whether the client has reached the namespace recently. If no flush proves that, it triggers a renewal in time.
     fn is_heard(&self) -> bool {
         let silent = self.rpc.session.silent_for();
@@ -124,7 +138,7 @@ impl Namespace {
         new: &NewInode,
         open: impl FnOnce(Attr, SessionId) -> T,
     ) -> Option<Result<T, Error>> {
-        self.change_in_delegation(parent, |state, when| {
+        self.create_in_delegation(parent, |state, when| {
             let ino = state.next_number_for(parent, new.uid)?;
             let attr = match state.trees.make((parent, name), (ino, FileKind::File), new, 0, when)? {
                 Ok(attr) => attr,
@@ -141,7 +155,7 @@ impl Namespace {
 
     /// Makes a directory.
     pub(crate) fn mkdir_here(&self, parent: Ino, name: &Name, new: &NewInode) -> Option<Result<Attr, Error>> {
-        self.change_in_delegation(parent, |state, when| {
+        self.create_in_delegation(parent, |state, when| {
             let ino = state.next_number_for(parent, new.uid)?;
             let made = state.trees.make((parent, name), (ino, FileKind::Directory), new, 0, when)?;
             if made.is_ok() {
@@ -163,7 +177,7 @@ impl Namespace {
         if !matches!(kind, FileKind::File | FileKind::Fifo | FileKind::Socket) {
             return None;
         }
-        self.change_in_delegation(parent, |state, when| {
+        self.create_in_delegation(parent, |state, when| {
             let ino = state.next_number_for(parent, new.uid)?;
             let made = state.trees.make((parent, name), (ino, kind), new, 0, when)?;
             if made.is_ok() {
@@ -181,7 +195,7 @@ impl Namespace {
 
     /// Adds a link to an inode that was created locally and has no unstable data.
     pub(crate) fn link_here(&self, ino: Ino, (parent, name): (Ino, &Name)) -> Option<Result<Attr, Error>> {
-        self.change_in_delegation(parent, |state, when| {
+        self.create_in_delegation(parent, |state, when| {
             let linked = state.trees.link(ino, (parent, name), when)?;
             if linked.is_ok() {
                 state.step(when, DelegatedOp::Link { parent, name: name.clone(), ino });
@@ -201,7 +215,7 @@ impl Namespace {
         if target.is_empty() || target.len() > MAX_SYMLINK_BYTES || target.contains(&0) {
             return None;
         }
-        self.change_in_delegation(parent, |state, when| {
+        self.create_in_delegation(parent, |state, when| {
             let ino = state.next_number_for(parent, new.uid)?;
             let len = target.len() as u64;
             let made = state.trees.make((parent, name), (ino, FileKind::Symlink), new, len, when)?;

@@ -217,6 +217,7 @@ impl Trees {
             layered: false.into(),
             is_volume: false.into(),
             data: Default::default(),
+            known_holes: Default::default(),
             written: Default::default(),
         };
         self.modify(parent, when, (1, is_dir.into()));

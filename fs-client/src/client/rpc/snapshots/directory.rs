@@ -49,6 +49,7 @@ impl Rpc {
             layered: false.into(),
             is_volume: false.into(),
             data: Default::default(),
+            known_holes: Default::default(),
             written: Default::default(),
         }
     }
