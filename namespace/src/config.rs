@@ -27,6 +27,12 @@ pub const BLOCK_CACHE_BYTES: usize = 32 << 20;
 pub const QUEUE_COMMANDS: usize = 4096;
 /// The most commands in one batch.
 pub const BATCH_COMMANDS: usize = 1024;
+/// The most commands of sessions that are in the log and not yet applied. The leader's own commands pass the others.
+pub const SESSION_COMMANDS: usize = 2 * BATCH_COMMANDS;
+/// A session's command that has waited this long for its turn is rejected, and the client retries.
+pub const OVERLOADED_AFTER: Duration = Duration::from_secs(2);
+/// The most entries that the log keeps for a follower. Each takes about 100 bytes of memory.
+pub const MAX_LOG_ENTRIES: u64 = 10_000_000;
 /// The most replies that are stored for one session. A session that has not acknowledged them gets `Busy`.
 pub const REPLIES_PER_SESSION: usize = 8192;
 /// The same limit for the requests that release write leases and delegations.
@@ -166,6 +172,10 @@ pub struct Config {
     pub probe_suspects_every: Duration,
     /// The interval at which the planner checks whether replicas must move. Default 500 ms.
     pub plan_every: Duration,
+    /// The leader rebalances uneven bricks after the set of live bricks has not changed for this long. Default 1 min.
+    pub rebalance_after: Duration,
+    /// A disk is reported after it has been slow for this long. It is evicted after six times as long. Default 1 min.
+    pub slow_after: Duration,
     /// The time in which bricks must send their first heartbeat to a new leader. Default 5 s.
     pub brick_grace: Duration,
     /// The interval at which the deadlines of bricks and sessions are checked. Default 100 ms.
@@ -185,8 +195,8 @@ pub struct Config {
     pub truncation_wait: Duration,
     /// The interval of the scans for orphans and pending truncations that no command has announced. Default 2 s.
     pub sweep: Duration,
-    /// The interval of garbage collection on all bricks. After a start or a brick's registration, the interval begins
-    /// at `sweep` and doubles up to this value. Default 1 h.
+    /// The longest pause between two listings of a brick for garbage collection in a small cluster. After a start or the
+    /// brick's registration, the pause begins at `sweep` and doubles up to this value. Default 1 h.
     pub collect: Duration,
     /// The time in which a brick must list one page of chunks. Default 5 s.
     pub list_timeout: Duration,
@@ -260,6 +270,8 @@ impl Config {
             probe_timeout: Duration::from_millis(200),
             probe_suspects_every: Duration::from_millis(500),
             plan_every: Duration::from_millis(500),
+            rebalance_after: Duration::from_secs(60),
+            slow_after: Duration::from_secs(60),
             brick_grace: Duration::from_secs(5),
             tick: Duration::from_millis(100),
             stall: Duration::from_secs(1),
@@ -305,6 +317,8 @@ pub struct Timing {
     pub keep_entries: u64,
     /// A log that exceeds this size is compacted to half of it, however few entries it has. Default 256 MiB.
     pub max_log_bytes: u64,
+    /// The most entries that the leader keeps beyond those limits for a follower that is down. Default 10 million.
+    pub lag_entries: u64,
 }
 
 impl Default for Timing {
@@ -316,6 +330,7 @@ impl Default for Timing {
             snapshot_every: 50_000,
             keep_entries: 10_000,
             max_log_bytes: 256 << 20,
+            lag_entries: MAX_LOG_ENTRIES,
         }
     }
 }

@@ -49,7 +49,9 @@ impl BackgroundLimit {
             let waited = async {
                 match rate {
                     BackgroundRate::Normal => {}
-                    BackgroundRate::Limited { bytes_per_second } => self.pace.passed(bytes, bytes_per_second).await,
+                    BackgroundRate::Limited { bytes_per_second } => {
+                        self.pace.passed(bytes, bytes_per_second).await
+                    }
                     BackgroundRate::Paused => std::future::pending().await,
                 }
             };

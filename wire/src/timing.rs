@@ -11,6 +11,9 @@ use std::time::Duration;
 /// After the last descriptor of an open file is closed, the kernel's release arrives within this time, even under load.
 pub const RELEASED_WITHIN: Duration = Duration::from_millis(250);
 
+/// A disk that serves a request within this time is never reported as slow.
+pub const SLOW_DISK_ABOVE: Duration = Duration::from_millis(100);
+
 /// The timeouts of the bricks' failure detection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BrickTiming {

@@ -175,6 +175,7 @@ impl Guard<'_> {
             | F::DropLocks { .. }
             | F::MayDropLocks { .. }
             | F::AwaitRecall { .. }
+            | F::ReportOverload(_)
             | F::StatFs
             | F::PoolSpace(_)
             | F::GetQuota(_) => Ok(()),

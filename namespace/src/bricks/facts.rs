@@ -7,7 +7,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use wire::id::{BrickId, GroupId, PoolId};
 use wire::map::{ClusterMap, ReplicaState};
-use wire::meta::DesiredState;
+use wire::meta::{DesiredState, SlowDisk};
+use wire::rate_limit::BackgroundRate;
 
 use crate::bricks::Bricks;
 use crate::bricks::chain::groups;
@@ -16,6 +17,9 @@ use crate::bricks::replicated::desired_state;
 use crate::error::Error;
 use crate::sync::lock;
 
+/// How long a rebalance that the administrator has stopped does not begin again by itself.
+const REBALANCE_STOPPED_FOR: Duration = Duration::from_secs(24 * 3600);
+
 /// Whether a brick is a serving or last-serving replica of any chain. Chains of a pool with one replica do not count,
 /// because the brick would stay for them and stall its other chains.
 pub(super) fn serves(map: &ClusterMap, brick: BrickId) -> bool {
@@ -23,11 +27,13 @@ pub(super) fn serves(map: &ClusterMap, brick: BrickId) -> bool {
     map.chains_of(brick).any(|chain| serves(chain.state_of(brick)) && !map.is_unreplicated(chain.id.pool()))
 }
 
-/// The unreachable bricks that serve no chain. The leader declares them dead once they have the current map, so the
+/// The unreachable and the evicted bricks that serve no chain. The leader declares them dead once they have the current map, so the
 /// planner must not resync them.
 pub fn departing_bricks(bricks: &Bricks, map: &ClusterMap) -> BTreeSet<BrickId> {
     let unreachable = lock(&bricks.leader.suspects).unreachable(Instant::now());
-    unreachable.into_iter().map(|((brick, _), _)| brick).filter(|brick| !serves(map, *brick)).collect()
+    let evicted = lock(&bricks.leader.slow_disks).evicted();
+    let both = unreachable.into_iter().map(|(incarnation, _)| incarnation).chain(evicted);
+    both.map(|(brick, _)| brick).filter(|brick| !serves(map, *brick)).collect()
 }
 
 impl Bricks {
@@ -36,6 +42,16 @@ impl Bricks {
         let reports = self.heartbeats().reports();
         let space = reports.iter().map(|(brick, report)| (*brick, Space::of(report))).collect();
         groups::open(&self.ctx.map(), pool, &space)
+    }
+
+    /// The bricks that count as slow.
+    pub(super) fn slow_disks(&self) -> Vec<SlowDisk> {
+        lock(&self.leader.slow_disks).slow_for(self.ctx.config.slow_after, Instant::now())
+    }
+
+    /// Whether the administrator has paused background work.
+    pub(super) fn is_background_paused(&self) -> bool {
+        *self.ctx.map().background == BackgroundRate::Paused
     }
 
     /// Reads the map and the desired state of the same moment.
@@ -54,19 +70,29 @@ impl Bricks {
     pub(super) fn facts(&self, map: &ClusterMap, desired: &DesiredState) -> Result<Facts, Error> {
         let now = Instant::now();
         let truncating = self.ctx.counters()?.pending.into_keys().collect();
+        let slow = self.slow_disks();
         let heartbeats = lock(&self.leader.heartbeats);
         let space = heartbeats.reports().into_iter().map(|(brick, report)| (brick, Space::of(&report)));
         let limit = Duration::from_millis(desired.repair_after_ms);
-        let down = heartbeats.down_since(map).into_iter();
-        let lost = down.filter(|(_, since)| now.saturating_duration_since(*since) >= limit);
+        let mut lost = heartbeats.lost(map, desired, now);
+        lost.extend(
+            slow.iter().filter(|disk| disk.is_evicted && !map.is_alive(disk.brick)).map(|disk| disk.brick),
+        );
+        let sizes = heartbeats.sizes(map);
+        let lacks_sizes =
+            map.chains.values().any(|chain| chain.head().is_some() && !sizes.contains_key(&chain.id));
         let departing = departing_bricks(self, map);
         let informed = heartbeats.having_map(map).difference(&departing).copied().collect();
         let pairs = lock(&self.leader.partitions).pairs(now);
         let long = pairs.iter().filter(|(_, since)| now.saturating_duration_since(**since) >= limit);
         Ok(Facts {
             space: space.collect(),
-            sizes: heartbeats.sizes(map),
-            lost: lost.map(|(brick, _)| brick).collect(),
+            sizes,
+            lost,
+            slow: slow.iter().map(|disk| disk.brick).collect(),
+            holds_rebalance: lacks_sizes || self.is_background_paused() || !desired.maintenance.is_empty(),
+            has_stopped_rebalance: lock(&self.leader.rebalance_stopped)
+                .is_some_and(|at| at.elapsed() < REBALANCE_STOPPED_FOR),
             truncating,
             having_map: informed,
             long_partitioned: long.map(|(pair, _)| *pair).collect(),

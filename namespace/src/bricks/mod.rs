@@ -57,6 +57,7 @@ impl Bricks {
     /// Starts the loops of a leader term.
     pub(crate) fn spawn_loops(self: &Arc<Self>, tasks: &mut JoinSet<()>, stop: &Stop) {
         tasks.spawn(loops::suspects::run(self.clone(), stop.clone()));
+        tasks.spawn(loops::slow_disks::run(self.clone(), stop.clone()));
         tasks.spawn(loops::planner::run(self.clone(), stop.clone()));
     }
 }

@@ -83,6 +83,15 @@ pub enum PoolOp {
     Rebuild(Vec<RebuildStep>),
 }
 
+/// The number of chains that a replicated pool should have, or of groups for a coded pool.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PoolSize {
+    /// The pool.
+    pub pool: PoolId,
+    /// The number.
+    pub count: usize,
+}
+
 /// Acknowledges that all live bricks have completed their pending truncation of a file that still exists.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "CutAck")]

@@ -269,6 +269,12 @@ pub enum Op {
     Pools(Added<4, PoolOp>),
     /// Records evidence of lost file data.
     ReportLoss(Added<5, wire::meta::LossReport>),
+    /// Applies an administrator's order for a host or for background work.
+    Order(Added<5, wire::meta::Order>),
+    /// Creates empty chains or placement groups.
+    GrowPool(Added<5, bricks::PoolSize>),
+    /// Stores the position of the garbage collection.
+    SaveGarbageCursor(Added<5, crate::store::records::GarbageCursor>),
 }
 
 fn serialize_version<S: serde::Serializer>(version: &Added<4, u16>, to: S) -> Result<S::Ok, S::Error> {

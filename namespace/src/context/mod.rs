@@ -4,24 +4,26 @@
 //!    command.
 //! 2. No command is proposed that a server of the cluster version could not decode
 //!    (`newer_command_is_not_proposed`).
+//! 3. The commands of sessions wait before the log, and not in it, so that a brick's death is recorded soon under any load.
 
 pub mod map_cache;
 pub mod map_changes;
 pub mod stop;
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, Semaphore, SemaphorePermit, watch};
 use wire::id::MapEpoch;
 use wire::map::ClusterMap;
-use wire::meta::{ClockReading, ClusterReply, ServerInfo, Timestamp};
+use wire::meta::{ClockReading, ClusterReply, FsRequest, ServerInfo, Timestamp};
 use wire::net::Net;
 use wire::status::Status;
+use wire::version::DISK_HEALTH;
 
 use crate::clock::ClusterClock;
 use crate::command::{Answer, Caller, Command, Op, Outcome};
-use crate::config::Config;
+use crate::config::{Config, OVERLOADED_AFTER, SESSION_COMMANDS};
 use crate::context::map_cache::MapCache;
 use crate::context::stop::Stop;
 use crate::error::Error;
@@ -57,6 +59,12 @@ pub struct Context {
     pub liveness_check: Notify,
     /// True while a brick has seen a map that the state does not know.
     rolled_back: AtomicBool,
+    /// True while a voter's disk is nearly full.
+    out_of_space: AtomicBool,
+    /// One permit for each command of a session that the log may still take.
+    session_commands: Semaphore,
+    /// The number of this server's proposals that the log has applied.
+    applied_commands: AtomicU64,
     clock: Arc<Mutex<ClusterClock>>,
 }
 
@@ -83,6 +91,9 @@ impl Context {
             leading: watch::Sender::new(false),
             liveness_check: Notify::new(),
             rolled_back: AtomicBool::new(false),
+            out_of_space: AtomicBool::new(false),
+            session_commands: Semaphore::new(SESSION_COMMANDS),
+            applied_commands: AtomicU64::new(0),
             clock: Arc::default(),
         }
     }
@@ -197,7 +208,36 @@ impl Context {
             return Err(Status::Malformed);
         }
         let _wait = wire::trace::wait("Raft log");
-        self.log.propose(Command { at: self.read_clock().time, caller, op }).await?.answer
+        // A holder has only seconds to release a broken lock.
+        let releases_lock = matches!(op, Op::Fs(FsRequest::Unlock { .. } | FsRequest::DropLocks { .. }));
+        let _turn =
+            if caller.is_some() && !releases_lock { Some(self.turn_of_session().await?) } else { None };
+        let committed = self.log.propose(Command { at: self.read_clock().time, caller, op }).await?;
+        self.applied_commands.fetch_add(1, Ordering::Relaxed);
+        committed.answer
+    }
+
+    /// Waits until the log may take another command of a session (invariant 3).
+    async fn turn_of_session(&self) -> Result<SemaphorePermit<'_>, Status> {
+        if let Ok(turn) = self.session_commands.try_acquire() {
+            return Ok(turn);
+        }
+        let before = self.applied_commands.load(Ordering::Relaxed);
+        match tokio::time::timeout(OVERLOADED_AFTER, self.session_commands.acquire()).await {
+            Ok(Ok(turn)) => Ok(turn),
+            _ if self.applied_commands.load(Ordering::Relaxed) == before => Err(Status::Busy),
+            _ => Err(Status::overloaded(self.map().version())),
+        }
+    }
+
+    /// Whether a voter's disk is nearly full.
+    pub fn is_out_of_space(&self) -> bool {
+        self.out_of_space.load(Ordering::Relaxed)
+    }
+
+    /// Sets [`Self::is_out_of_space`], and returns its previous value.
+    pub fn set_out_of_space(&self, is_out_of_space: bool) -> bool {
+        self.out_of_space.swap(is_out_of_space, Ordering::Relaxed)
     }
 
     /// Logs a failure of the store, keeps it for the status, and returns the error for the caller. After a database
@@ -286,9 +326,21 @@ impl Context {
     pub fn servers(&self) -> Vec<ServerInfo> {
         let endpoint = self.config.listen;
         let standalone = || {
-            vec![ServerInfo { id: 0, endpoint, votes: true, leads: true, last_log_index: None, down: None }]
+            vec![ServerInfo {
+                id: 0,
+                endpoint,
+                votes: true,
+                leads: true,
+                last_log_index: None,
+                down: None,
+                disk: None.into(),
+            }]
         };
-        self.log.servers().unwrap_or_else(standalone)
+        let mut servers = self.log.servers().unwrap_or_else(standalone);
+        if self.map().version() < DISK_HEALTH {
+            servers.iter_mut().for_each(|server| *server.disk = None);
+        }
+        servers
     }
 
     /// Converts the failure of a query to the error for the caller. A failure of the store is also logged.

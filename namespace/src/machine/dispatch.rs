@@ -85,6 +85,9 @@ pub(super) fn run(txn: &mut Txn<'_>, caller: Option<Caller>, op: &Op) -> TxnResu
             membership::replace(txn, *brick, accepted).map(brick_outcome)
         }
         Op::ReportLoss(report) => losses::report(txn, report.0).map(|()| Outcome::Done),
+        Op::Order(order) => desired_state::order(txn, &order.0).map(brick_outcome),
+        Op::GrowPool(size) => membership::grow_to(txn, size.0).map(|()| Outcome::Done),
+        Op::SaveGarbageCursor(cursor) => garbage::save_cursor(txn, &cursor.0).map(|()| Outcome::Done),
         Op::Journal(change) => journal::configure(txn, change).map(Outcome::Journal),
         Op::ResolvePartition(verdict) => {
             membership::resolve_partition(txn, *verdict);
@@ -224,6 +227,7 @@ fn mutate(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> TxnResu
         | F::ReadInline { .. }
         | F::GetTruncations { .. }
         | F::AwaitRecall { .. }
+        | F::ReportOverload(_)
         | F::TakeAppendLease { .. }
         | F::ReleaseAppendLease { .. }
         | F::List(_)

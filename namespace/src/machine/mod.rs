@@ -131,10 +131,11 @@ impl<S: Write> Machine<S> {
     /// # Errors
     /// The store fails. The outcome of the batch is then unknown, and the machine must not be used again.
     pub fn apply(&mut self, entries: &[(LogIndex, Command)]) -> Result<Applied, Error> {
-        self.apply_with_records(entries, &[])
+        self.apply_with_records(entries, &[], &|| {})
     }
 
-    /// Like [`Machine::apply`], and writes the log's own `records` in the same batch.
+    /// Like [`Machine::apply`], and writes the log's own `records` in the same batch. It calls `progress` after
+    /// each command.
     ///
     /// # Errors
     /// See [`Machine::apply`].
@@ -142,6 +143,7 @@ impl<S: Write> Machine<S> {
         &mut self,
         entries: &[(LogIndex, Command)],
         records: &[Pair],
+        progress: &dyn Fn(),
     ) -> Result<Applied, Error> {
         let store = self.store.clone();
         let (map, settings) =
@@ -151,6 +153,7 @@ impl<S: Write> Machine<S> {
         for (index, command) in entries {
             self.applied = *index;
             answers.push(self.apply_one(&mut txn, command)?);
+            progress();
         }
         let journal_before = std::mem::replace(&mut self.journal, txn.journal);
         self.counters = txn.counters.clone();

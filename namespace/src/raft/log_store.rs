@@ -42,6 +42,8 @@ const PURGED: u8 = 5;
 struct Slot {
     location: RecordLocation,
     id: LogId,
+    /// The total size of the earlier entries, counted from any point before the first.
+    bytes_before: u64,
     entry: Option<Arc<Entry>>,
 }
 
@@ -96,7 +98,7 @@ impl State {
                 if follows.is_some_and(|follows| id.index != follows) {
                     return Err(format!("entry {} is out of sequence", id.index));
                 }
-                self.slots.insert(id.index, Slot { location, id, entry: None });
+                self.push(location, id, None);
             }
             VOTE => self.vote = unpack(body)?,
             TRUNCATED => self.truncate(unpack(body)?),
@@ -105,6 +107,20 @@ impl State {
             kind => return Err(format!("record kind {kind} is unknown")),
         }
         Ok(())
+    }
+
+    fn push(&mut self, location: RecordLocation, id: LogId, entry: Option<Arc<Entry>>) {
+        let bytes_before = self.end_bytes();
+        self.slots.insert(id.index, Slot { location, id, bytes_before, entry });
+    }
+
+    fn end_bytes(&self) -> u64 {
+        self.slots.last_key_value().map_or(0, |(_, last)| last.bytes_before + u64::from(last.location.length))
+    }
+
+    /// The size of the entries from `index` on.
+    fn bytes_from(&self, index: u64) -> u64 {
+        self.slots.range(index..).next().map_or(0, |(_, first)| self.end_bytes() - first.bytes_before)
     }
 
     fn truncate(&mut self, after: Option<u64>) {
@@ -243,12 +259,25 @@ impl Store {
     /// If the entries exceed `max_bytes`, returns the index up to which they must be purged to leave half of that.
     pub fn excess(&self, max_bytes: u64) -> Option<u64> {
         let state = self.state();
-        let mut sums = state.slots.iter().rev().scan(0, |sum, (index, slot)| {
-            *sum += u64::from(slot.location.length);
-            Some((*index, *sum))
-        });
-        let (index, sum) = sums.find(|(_, sum)| *sum > max_bytes / 2)?;
-        (sum > max_bytes || sums.any(|(_, sum)| sum > max_bytes)).then_some(index)
+        if state.bytes_from(0) <= max_bytes {
+            return None;
+        }
+        let mut low = *state.slots.first_key_value()?.0;
+        let mut high = *state.slots.last_key_value()?.0;
+        while low < high {
+            let middle = low + (high - low) / 2;
+            if state.bytes_from(middle + 1) > max_bytes / 2 {
+                low = middle + 1;
+            } else {
+                high = middle;
+            }
+        }
+        Some(low)
+    }
+
+    /// The size of the entries after an index, or of all.
+    pub fn bytes_after(&self, index: Option<u64>) -> u64 {
+        self.state().bytes_from(index.map_or(0, |index| index + 1))
     }
 
     /// Whether the log has a vote, which is durable or about to be.
@@ -367,7 +396,7 @@ impl RaftLogStorage<Types> for Store {
                 }
                 let location = self.journal.push(ENTRY, &body)?;
                 state.cached_bytes += location.length as usize;
-                state.slots.insert(id.index, Slot { location, id, entry: Some(Arc::new(entry)) });
+                state.push(location, id, Some(Arc::new(entry)));
             }
             state.evict_cached(self.durable.load(Ordering::Acquire));
             state.slots.last_key_value().map_or(0, |(last, _)| *last)

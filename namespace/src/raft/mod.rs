@@ -2,7 +2,8 @@
 //!
 //! - [`raft_log`] implements [`crate::log::Log`] and changes the membership.
 //! - [`peers`] carries the RPCs between servers, at the rate that [`pacing`] sets.
-//! - [`log_store`] keeps entries and votes in a [`journal`].
+//! - [`log_store`] keeps entries and votes in a [`journal`], for as long as [`retention`] decides.
+//! - [`disk_health`] finds a disk that hangs or fills up.
 //! - [`state_machine`] applies the entries, and [`snapshot`] transfers the whole state.
 //! - [`recover`] turns the last surviving server into a cluster of one.
 //!
@@ -12,6 +13,7 @@
 //! DIR/snapshots/   snapshots that were built or are being received; emptied at each start
 //! ```
 
+pub mod disk_health;
 pub mod journal;
 pub mod log_store;
 pub(crate) mod loops;
@@ -23,6 +25,7 @@ mod quorum_contact;
 pub mod raft_log;
 pub mod recover;
 mod requests;
+mod retention;
 pub mod snapshot;
 pub mod state_machine;
 pub mod types;

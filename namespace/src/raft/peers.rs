@@ -29,8 +29,10 @@ use wire::meta::{MetaCall, MetaProtocol, MetaReply, MetaRequest};
 use wire::net::{CallError, Delivery, Endpoint, Net};
 use wire::status::Status;
 
+use super::disk_health::DiskHealth;
 use super::pacing::{BATCH_INTERVAL, Pacer, SentCommit};
 use super::quorum_contact::QuorumContact;
+use super::retention::Transfers;
 use super::snapshot::{Dir, FileInfo, Incoming, SnapshotRoot, list, part};
 use super::state_machine::{LogApplier, Snapshot};
 use super::types::{ServerNode, SnapshotMeta, Types, Vote};
@@ -39,12 +41,14 @@ use crate::sync::lock;
 
 /// The bytes of a snapshot in one message.
 const PART_BYTES: usize = 1 << 20;
-/// The timeout for one part of a snapshot.
-const PART_DEADLINE: Duration = Duration::from_secs(10);
+/// The timeout for one part of a snapshot. The receiver flushes a whole file after its last part.
+const PART_DEADLINE: Duration = Duration::from_secs(60);
 /// The timeout for an append with entries. Up to 1 MiB must cross the link and reach the follower's disk.
 const APPEND_DEADLINE: Duration = Duration::from_secs(5);
-/// The timeout for verifying and installing a snapshot.
+/// The timeout for installing a snapshot, before [`INSTALL_TIME_PER_FILE`] is added.
 const INSTALL_DEADLINE: Duration = Duration::from_secs(120);
+/// The database opens each file of a snapshot several times.
+const INSTALL_TIME_PER_FILE: Duration = Duration::from_secs(1);
 
 /// An RPC with its target.
 #[derive(Debug, Serialize, Deserialize)]
@@ -77,39 +81,28 @@ pub(super) enum Answer {
     Failed(String),
 }
 
-/// Creates a [`Peer`] for each other server.
+/// Creates a [`Peer`] for each other server, and holds what they share.
+#[derive(Clone)]
 pub struct Peers {
-    net: Net,
-    pacer: Arc<Mutex<Pacer>>,
-}
-
-impl Peers {
-    /// Peers that send over `net`, and share `pacer`.
-    pub fn new(net: Net, pacer: Arc<Mutex<Pacer>>) -> Self {
-        Self { net, pacer }
-    }
+    pub net: Net,
+    pub pacer: Arc<Mutex<Pacer>>,
+    pub health: Arc<DiskHealth>,
+    pub transfers: Transfers,
 }
 
 impl RaftNetworkFactory<Types> for Peers {
     type Network = Peer;
 
     async fn new_client(&mut self, target: ServerId, node: &ServerNode) -> Peer {
-        Peer {
-            net: self.net.clone(),
-            target,
-            to: node.endpoint,
-            pacer: self.pacer.clone(),
-            sent_commit: SentCommit::default(),
-        }
+        Peer { shared: self.clone(), target, to: node.endpoint, sent_commit: SentCommit::default() }
     }
 }
 
 /// The RPC client for one other server.
 pub struct Peer {
-    net: Net,
+    shared: Peers,
     target: ServerId,
     to: Endpoint,
-    pacer: Arc<Mutex<Pacer>>,
     sent_commit: SentCommit,
 }
 
@@ -122,6 +115,9 @@ fn unexpected() -> RPCError<Types> {
 impl Peer {
     async fn request(&self, call: Call, timeout: Duration) -> Rpc<Answer> {
         let failed = |text: String| RPCError::Unreachable(Unreachable::from_string(text));
+        if self.shared.health.hung_for().is_some() {
+            return Err(failed("this server's disk hangs".to_owned()));
+        }
         let message = Message { to: self.target, call };
         let payload = codec::encode(&message).map_err(|error| failed(error.to_string()))?;
         let call = MetaCall {
@@ -131,7 +127,7 @@ impl Peer {
             request: MetaRequest::Peer,
         };
         let deadline = Instant::now() + timeout;
-        match self.net.request::<MetaProtocol>(&self.to, &call, payload.into(), deadline).await {
+        match self.shared.net.request::<MetaProtocol>(&self.to, &call, payload.into(), deadline).await {
             Ok((MetaReply::Peer, payload)) => match codec::decode(&payload) {
                 Ok(Answer::Failed(text)) => Err(failed(text)),
                 Ok(answer) => Ok(answer),
@@ -161,6 +157,8 @@ impl Peer {
         else {
             return Err(failed("the server did not begin to receive the snapshot".to_owned()));
         };
+        let install_deadline =
+            INSTALL_DEADLINE + INSTALL_TIME_PER_FILE * u32::try_from(files.len()).unwrap_or(u32::MAX);
         for (number, file) in (0u32..).zip(files) {
             let mut offset = 0;
             while offset < file.bytes {
@@ -174,7 +172,7 @@ impl Peer {
             }
         }
         let end = Call::SnapshotEnd { id, vote, meta: snapshot.meta };
-        match self.request(end, INSTALL_DEADLINE).await {
+        match self.request(end, install_deadline).await {
             Ok(Answer::Installed(response)) => Ok(response),
             Ok(_) => Err(failed("the server did not install the snapshot".to_owned())),
             Err(error) => Err(failed(error.to_string())),
@@ -236,7 +234,7 @@ impl RaftNetworkV2<Types> for Peer {
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {
-        let (pacer, server) = (self.pacer.clone(), self.target);
+        let (pacer, server) = (self.shared.pacer.clone(), self.target);
         let messages = paced(input, move || wait_for_turn(pacer.clone(), server));
         stream_append_sequential(self, messages, option)
     }
@@ -249,14 +247,14 @@ impl RaftNetworkV2<Types> for Peer {
         let is_measured = !rpc.entries.is_empty();
         if is_measured {
             let now = Instant::now();
-            lock(&self.pacer).record_send(self.target, now);
+            lock(&self.shared.pacer).record_send(self.target, now);
             rpc.leader_commit = self.sent_commit.next(rpc.leader_commit, now);
         }
-        // openraft's timeout is the heartbeat interval, which is too short for entries.
-        let timeout = if is_measured { APPEND_DEADLINE } else { option.soft_ttl() };
+        // openraft's timeout is that of a heartbeat, which is too short for entries.
+        let timeout = if is_measured { APPEND_DEADLINE } else { option.hard_ttl() };
         let answer = self.request(Call::Append(rpc), timeout).await;
         if is_measured {
-            lock(&self.pacer).record_reply(self.target, answer.is_ok(), Instant::now());
+            lock(&self.shared.pacer).record_reply(self.target, answer.is_ok(), Instant::now());
         }
         match answer? {
             Answer::Append(answer) => Ok(answer),
@@ -285,10 +283,16 @@ impl RaftNetworkV2<Types> for Peer {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        tokio::select! {
+        let index = snapshot.meta.last_log_id.map_or(0, |last| last.index);
+        lock(&self.shared.transfers).insert(self.target, index);
+        let sent = tokio::select! {
             sent = self.send_snapshot(vote, snapshot) => sent,
             closed = cancel => Err(StreamingError::Closed(closed)),
+        };
+        if sent.is_err() {
+            lock(&self.shared.transfers).remove(&self.target);
         }
+        sent
     }
 
     async fn transfer_leader(

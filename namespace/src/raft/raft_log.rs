@@ -15,6 +15,7 @@
 //!    server shows it only to clients that ask for a stale read (`requests/stale_reads.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -31,10 +32,12 @@ use wire::meta::{Downtime, ServerInfo, ServerRejection};
 use wire::net::{BoxFuture, Endpoint, Net};
 use wire::status::Status;
 
+use super::disk_health::DiskHealth;
 use super::log_store::Store;
 use super::pacing::Pacer;
 use super::peers::{Peers, Receiver};
 use super::quorum_contact::QuorumContact;
+use super::retention::{Retention, Transfers};
 use super::snapshot::SnapshotRoot;
 use super::state_machine::LogApplier;
 use super::types::{ServerNode, Types};
@@ -55,8 +58,6 @@ const REPLY_WAIT: Duration = Duration::from_secs(3);
 const REMOVE_WAIT: Duration = Duration::from_secs(30);
 /// How long the snapshot and the purge of the log's first entries may each take.
 const PURGE_WAIT: Duration = Duration::from_secs(30);
-/// The interval at which the size of the log is checked.
-const MEASURE_EVERY: Duration = Duration::from_secs(1);
 
 /// Why a change of the membership or a leadership transfer was not carried out.
 #[derive(Debug, thiserror::Error)]
@@ -119,9 +120,22 @@ pub struct RaftLog {
     /// When this server last became the leader.
     leading_since: Arc<Mutex<Instant>>,
     quorum_contact: Arc<QuorumContact>,
+    health: Arc<DiskHealth>,
     /// Notified when this server must stop permanently.
     leave: Arc<Notify>,
     tasks: Vec<JoinHandle<()>>,
+}
+
+/// The parts of a server that are on its disk.
+pub struct Storage {
+    /// The namespace directory.
+    pub dir: PathBuf,
+    /// The log.
+    pub store: Store,
+    /// The directory of snapshots.
+    pub snapshots: Arc<SnapshotRoot>,
+    /// Watches the disk of `store`.
+    pub health: Arc<DiskHealth>,
 }
 
 /// The size of a quorum.
@@ -141,14 +155,17 @@ fn millis(time: Duration) -> u64 {
 fn raft_config(timing: &Timing) -> Result<openraft::Config, Error> {
     let config = openraft::Config {
         cluster_name: "namespace".to_owned(),
-        heartbeat_interval: millis(timing.heartbeat),
+        // openraft also takes this as the timeout of a heartbeat's reply, so `send_heartbeats` sets the real interval.
+        heartbeat_interval: millis(timing.election_min).saturating_sub(1),
+        enable_heartbeat: false,
         election_timeout_min: millis(timing.election_min),
         election_timeout_max: millis(timing.election_max),
         enable_pre_vote: Some(true),
         max_payload_entries: 1024,
         replication_lag_threshold: timing.keep_entries.max(1000),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(timing.snapshot_every),
-        max_in_snapshot_log_to_keep: timing.keep_entries,
+        // `Retention` purges the log.
+        max_in_snapshot_log_to_keep: u64::MAX,
         purge_batch_size: 1024,
         install_snapshot_timeout: 10_000,
         // A restarted leader may lack its last entries, which it sent before it wrote them. If it resumed the same term,
@@ -167,16 +184,19 @@ impl RaftLog {
     pub async fn start(
         settings: &ServerConfig,
         net: Net,
-        store: Store,
+        storage: Storage,
         replica: LogApplier,
-        snapshots: Arc<SnapshotRoot>,
     ) -> Result<Self, Error> {
+        let Storage { dir, store, snapshots, health } = storage;
         let ServerConfig { id, endpoint, founder, timing, .. } = settings;
         let (id, endpoint) = (*id, *endpoint);
         let failed = |error: String| Error::Log(error);
         let config = Arc::new(raft_config(timing)?);
         let pacer = Arc::<Mutex<Pacer>>::default();
-        let raft = openraft::Raft::new(id, config, Peers::new(net, pacer.clone()), store.clone(), replica)
+        let transfers = Transfers::default();
+        let peers = Peers { net, pacer: pacer.clone(), health: health.clone(), transfers: transfers.clone() };
+        let replica = replica.with_activity(health.state.clone());
+        let raft = openraft::Raft::new(id, config, peers, store.clone(), replica)
             .await
             .map_err(|error| failed(error.to_string()))?;
         if *founder && !raft.is_initialized().await.map_err(|error| failed(error.to_string()))? {
@@ -195,6 +215,7 @@ impl RaftLog {
         let leave = Arc::new(Notify::new());
         let lease = Arc::new(Lease::new(timing));
         let quorum_contact = Arc::new(QuorumContact::default());
+        let retention = Retention { id, timing: *timing, store, health: health.clone(), transfers };
         let tasks = vec![
             tokio::spawn(barriers(raft.clone(), id, lease.clone(), waiting)),
             tokio::spawn(track_leadership(
@@ -204,7 +225,9 @@ impl RaftLog {
                 (leading_since.clone(), quorum_contact.clone()),
                 pacer,
             )),
-            tokio::spawn(limit_log_size(raft.clone(), store, timing.max_log_bytes)),
+            tokio::spawn(send_heartbeats(raft.clone(), health.clone(), timing.heartbeat)),
+            tokio::spawn(health.clone().keep_measuring(dir)),
+            tokio::spawn(retention.run(raft.clone())),
             tokio::spawn(stop_on_notice(raft.clone(), leave.clone())),
         ];
         let receiver =
@@ -218,6 +241,7 @@ impl RaftLog {
             leadership,
             leading_since,
             quorum_contact,
+            health,
             leave,
             tasks,
         })
@@ -226,6 +250,26 @@ impl RaftLog {
     /// This server's id.
     pub fn id(&self) -> ServerId {
         self.id
+    }
+
+    /// What this server knows of the servers' disks.
+    pub fn disk_health(&self) -> &DiskHealth {
+        &self.health
+    }
+
+    /// Returns the error with which Raft has stopped, when it has. A restart may help then.
+    pub async fn failure(&self) -> String {
+        let mut metrics = self.raft.metrics();
+        loop {
+            if let Err(error) = &metrics.borrow_watched().running_state
+                && !matches!(error, Fatal::Stopped)
+            {
+                return error.to_string();
+            }
+            if metrics.changed().await.is_err() {
+                return std::future::pending().await;
+            }
+        }
     }
 
     /// Serves an RPC of another server.
@@ -253,6 +297,7 @@ impl RaftLog {
             leads: leads(id),
             last_log_index: if id == self.id { metrics.last_log_index } else { matched(&metrics, id) },
             down: self.downtime(&metrics, id, voters.contains(&id)),
+            disk: None.into(),
         };
         let leaving = metrics.committed_membership_config.membership().nodes();
         let all: BTreeMap<ServerId, Endpoint> =
@@ -561,18 +606,21 @@ fn record_quorum(quorum_contact: &QuorumContact, metrics: &Metrics) {
     }
 }
 
-/// Compacts the log when it exceeds `max_bytes`. openraft counts only entries, and one may hold many small files.
-async fn limit_log_size(raft: openraft::Raft<Types, LogApplier>, store: Store, max_bytes: u64) {
+/// Sends the heartbeats while this server leads, and logs when its disk hangs. [`Peers`] then sends nothing.
+async fn send_heartbeats(raft: openraft::Raft<Types, LogApplier>, health: Arc<DiskHealth>, every: Duration) {
+    let mut was_hung = false;
     loop {
-        tokio::time::sleep(MEASURE_EVERY).await;
-        let Some(upto) = store.excess(max_bytes) else { continue };
-        let Metrics { snapshot, last_applied, .. } = raft.metrics().borrow_watched().clone();
-        // The purge stops at the last snapshot. The next round purges the rest.
-        let mut triggered = raft.trigger().purge_log(upto).await;
-        if snapshot < last_applied && snapshot.is_none_or(|last| last.index < upto) {
-            triggered = triggered.and(raft.trigger().snapshot().await);
+        tokio::time::sleep(every).await;
+        let is_hung = health.hung_for().is_some();
+        match (std::mem::replace(&mut was_hung, is_hung), is_hung) {
+            (false, true) => {
+                tracing::error!("this server's disk hangs; it leaves the leadership to the others")
+            }
+            (true, false) => tracing::info!("this server's disk works again"),
+            _ => {}
         }
-        if triggered.is_err() {
+        let leads = raft.metrics().borrow_watched().state == ServerState::Leader;
+        if leads && raft.trigger().heartbeat().await.is_err() {
             // Raft has stopped, and `track_leadership` logs the reason.
             return;
         }
@@ -717,7 +765,11 @@ impl Log for RaftLog {
     }
 
     fn servers(&self) -> Option<Vec<ServerInfo>> {
-        Some(self.server_infos())
+        let with_disk = |server: ServerInfo| {
+            let disk = if server.id == self.id { self.health.own() } else { self.health.of_other(server.id) };
+            ServerInfo { disk: disk.into(), ..server }
+        };
+        Some(self.server_infos().into_iter().map(with_disk).collect())
     }
 
     fn leave_to_others(&self) -> bool {

@@ -2,18 +2,21 @@
 //!
 //! 1. The receiver installs exactly the bytes that were sent: it compares each file with the hash that the sender
 //!    announced (`incomplete_snapshot_is_rejected`).
+//!    It verifies and flushes each file as it arrives, so that no step takes longer for a larger state.
 //! 2. A snapshot's directory exists while it is the newest one or is being sent.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 
 use serde::{Deserialize, Serialize};
 
 use crate::store::hold::DirGuard;
+use crate::sync::lock;
 
 /// The most files in a snapshot.
 const MAX_FILES: usize = 100_000;
@@ -134,6 +137,8 @@ pub fn part(dir: &Path, file: &FileInfo, offset: u64, max: usize) -> io::Result<
 pub struct Incoming {
     dir: Arc<Dir>,
     files: Vec<FileInfo>,
+    /// The files that are verified and durable.
+    complete: Mutex<BTreeSet<u32>>,
 }
 
 impl Incoming {
@@ -153,34 +158,46 @@ impl Incoming {
         for file in &files {
             File::create_new(dir.path().join(&file.name))?.set_len(file.bytes)?;
         }
-        Ok(Self { dir, files })
+        Ok(Self { dir, files, complete: Mutex::default() })
     }
 
-    /// Writes a part of a file.
+    /// Writes a part of a file. The part that reaches the end of the file must come last.
     ///
     /// # Errors
-    /// The part lies outside the listed files, or the disk fails.
-    pub fn part(&self, file: u32, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let file = self.files.get(file as usize).ok_or_else(|| io::Error::other("there is no such file"))?;
-        if offset.checked_add(bytes.len() as u64).is_none_or(|end| end > file.bytes) {
+    /// The part lies outside the listed files, the complete file has another hash, or the disk fails.
+    pub fn part(&self, number: u32, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        let file =
+            self.files.get(number as usize).ok_or_else(|| io::Error::other("there is no such file"))?;
+        let Some(end) = offset.checked_add(bytes.len() as u64).filter(|end| *end <= file.bytes) else {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "a part does not fit its file"));
-        }
+        };
+        lock(&self.complete).remove(&number);
         let out = File::options().write(true).open(self.dir.path().join(&file.name))?;
-        out.write_all_at(bytes, offset)
+        out.write_all_at(bytes, offset)?;
+        if end == file.bytes { self.complete(number, file) } else { Ok(()) }
     }
 
-    /// Verifies the hashes of all files, and makes the files durable.
+    /// Verifies the hash of a file, and makes it durable.
+    fn complete(&self, number: u32, file: &FileInfo) -> io::Result<()> {
+        let path = self.dir.path().join(&file.name);
+        if sum(&path)? != (file.bytes, file.sum) {
+            let what = format!("file {} of a snapshot is not what was sent", file.name);
+            return Err(io::Error::new(io::ErrorKind::InvalidData, what));
+        }
+        File::open(&path)?.sync_all()?;
+        lock(&self.complete).insert(number);
+        Ok(())
+    }
+
+    /// Completes the files that have not arrived in parts, and makes the directory durable.
     ///
     /// # Errors
     /// A hash differs, or the disk fails.
     pub fn finish(&self) -> io::Result<Arc<Dir>> {
-        for file in &self.files {
-            let path = self.dir.path().join(&file.name);
-            if sum(&path)? != (file.bytes, file.sum) {
-                let what = format!("file {} of a snapshot is not what was sent", file.name);
-                return Err(io::Error::new(io::ErrorKind::InvalidData, what));
+        for (number, file) in (0..).zip(&self.files) {
+            if !lock(&self.complete).contains(&number) {
+                self.complete(number, file)?;
             }
-            File::open(&path)?.sync_all()?;
         }
         File::open(self.dir.path())?.sync_all()?;
         Ok(self.dir.clone())

@@ -20,6 +20,7 @@ use openraft::{EntryPayload, Snapshot as RaftSnapshot};
 use wire::id::ClusterId;
 use wire::meta::Timestamp;
 
+use super::disk_health::Activity;
 use super::log_store::Store;
 use super::snapshot::{Dir, SnapshotRoot};
 use super::types::{LogId, Membership, Reply, SnapshotMeta, Types};
@@ -54,6 +55,7 @@ pub struct LogApplier {
     snapshots: Arc<SnapshotRoot>,
     newest: Newest,
     metrics: Arc<Metrics>,
+    activity: Arc<Activity>,
     observe: Box<dyn FnMut(Effects) + Send + Sync>,
 }
 
@@ -90,8 +92,15 @@ impl LogApplier {
             snapshots: from.snapshots,
             newest: Newest::default(),
             metrics: from.metrics,
+            activity: Arc::default(),
             observe: from.observe,
         })
+    }
+
+    /// The same state machine, which records each command as a step of `activity`.
+    #[must_use]
+    pub fn with_activity(self, activity: Arc<Activity>) -> Self {
+        Self { activity, ..self }
     }
 
     fn apply_batch(&mut self, entries: Vec<EntryResponder<Types>>) -> io::Result<()> {
@@ -118,8 +127,11 @@ impl LogApplier {
             callers.push((index, is_command, caller));
         }
         let position = encode(&(self.last, &self.membership)).map_err(other)?;
+        let records = [(keys::RAFT.to_vec(), position)];
+        let busy = self.activity.begin();
         let applied =
-            self.machine.apply_with_records(&commands, &[(keys::RAFT.to_vec(), position)]).map_err(other)?;
+            self.machine.apply_with_records(&commands, &records, &|| busy.next_step()).map_err(other)?;
+        drop(busy);
         self.metrics.batch(commands.len(), begun.elapsed());
         (self.observe)(applied.effects);
         let mut answers = applied.answers.into_iter();
@@ -160,6 +172,7 @@ impl LogApplier {
     /// Builds a snapshot of the current state.
     fn checkpoint(&self) -> io::Result<(SnapshotMeta, Arc<Dir>)> {
         let dir = self.snapshots.dir();
+        let _busy = self.activity.begin();
         self.machine.store().checkpoint(dir.path()).map_err(other)?;
         Ok((self.meta(), dir))
     }

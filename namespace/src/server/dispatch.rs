@@ -9,7 +9,7 @@ use wire::meta::{
     MetaReply, MetaRequest, RenewalNews,
 };
 use wire::net::{BoxFuture, Peer, Restrictions, TypedHandler};
-use wire::status::Status;
+use wire::status::{FsError, Status};
 use wire::version::Added;
 
 use crate::auth::WantedGrant;
@@ -66,6 +66,9 @@ impl Namespace {
         if let MetaRequest::Fs(request) = call.request {
             if let Err(status) = self.check_serves_files() {
                 return (Err(status), Bytes::new());
+            }
+            if self.ctx.is_out_of_space() && request.adds_to_state() {
+                return (Err(FsError::NoSpace.into()), Bytes::new());
             }
             if let Some(wanted) = WantedGrant::of(&request) {
                 return (self.auth.grant(peer, call.session, wanted).await.map(MetaReply::Fs), Bytes::new());
@@ -131,21 +134,16 @@ impl Namespace {
         request: ClusterRequest,
     ) -> Result<ClusterReply, Status> {
         use ClusterRequest as C;
-        if matches!(
-            request,
-            C::NextMap { .. }
-                | C::Register { .. }
-                | C::Heartbeat { .. }
-                | C::ReportMap { .. }
-                | C::Adopt { .. }
-                | C::Status
-        ) {
-            // These are served from memory, and only the current leader's memory is valid. The barrier also proves
-            // that this server led after a brick sent its request. Any later leader therefore waits longer before
-            // it declares that brick dead than the brick serves on this reply.
+        // These are served from memory, and only the current leader's memory is valid. Both checks also prove that this
+        // server led after a brick sent its request. Any later leader therefore waits longer before it declares that
+        // brick dead than the brick serves on this reply.
+        if matches!(request, C::Register { .. } | C::ReportMap { .. } | C::Adopt { .. } | C::Status) {
             self.ctx.log.read_barrier().await?;
-        } else if matches!(request, C::Renew { .. } | C::GetMap { .. }) {
-            // Every idle mount sends these. The leader's lease proves the same without a message to the other servers.
+        } else if matches!(
+            request,
+            C::Heartbeat { .. } | C::NextMap { .. } | C::Renew { .. } | C::GetMap { .. }
+        ) {
+            // A barrier waits for the state machine's backlog. The leader's lease does not.
             self.ctx.log.read_lease().await?;
         }
         match request {
@@ -219,7 +217,8 @@ impl Namespace {
                 self.ctx.propose_admin(Op::DrainBrick { brick, drain, force }).await
             }
             C::RemoveBrick { brick, force } => self.bricks.remove_brick(brick, force).await,
-            C::Rebalance { on } => self.ctx.propose_admin(Op::Rebalance { on }).await,
+            C::Rebalance { on } => self.bricks.rebalance(on).await,
+            C::Order(order) => self.ctx.propose_admin(Op::Order(order)).await,
             C::Configure(change) => self.ctx.propose_admin(Op::Configure(change)).await,
             C::Pools(request) => Ok(ClusterReply::Pools(Added(self.pools(peer, request.0).await?))),
             C::Journal(change) => self.tree.journal(change).await,

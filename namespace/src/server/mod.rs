@@ -93,6 +93,14 @@ impl Running {
         removal::wait(&self.namespace.servers).await;
     }
 
+    /// Returns the error with which the replicated log has stopped, when it has.
+    pub async fn failure(&self) -> String {
+        match self.raft() {
+            Some(raft) => raft.failure().await,
+            None => std::future::pending().await,
+        }
+    }
+
     /// Returns when this server leads and serves requests, when it knows the leader, or after `limit`.
     pub async fn await_leader(&self, limit: Duration) {
         let mut leading = self.namespace.ctx.leading.subscribe();

@@ -16,9 +16,10 @@ use crate::error::Error;
 use crate::log::Log;
 use crate::machine::Machine;
 use crate::metrics::Metrics;
+use crate::raft::disk_health::{DiskHealth, WatchedDisk};
 use crate::raft::journal::Owner;
 use crate::raft::log_store::Store;
-use crate::raft::raft_log::RaftLog;
+use crate::raft::raft_log::{RaftLog, Storage};
 use crate::raft::snapshot::SnapshotRoot;
 use crate::raft::state_machine::{ApplierParts, LogApplier};
 use crate::raft::{LOG_DIR, SNAPSHOTS_DIR};
@@ -78,7 +79,9 @@ async fn open_and_serve(config: Config, net: Net) -> Result<Running, Error> {
                     // The log starts from this state, so the state must be durable first.
                     db.flush()?;
                     let owner = Owner { cluster, server: server.id };
-                    let store = Store::open(&dir.join(LOG_DIR), owner, server.disk.clone(), guard.clone())?;
+                    let health = Arc::<DiskHealth>::default();
+                    let disk = Arc::new(WatchedDisk { disk: server.disk.clone(), health: health.clone() });
+                    let store = Store::open(&dir.join(LOG_DIR), owner, disk, guard.clone())?;
                     let store = store.with_format(db.format());
                     if store.is_new() && Read::get(&*db, keys::RAFT)?.is_some() {
                         return Err(log_is_missing());
@@ -86,7 +89,8 @@ async fn open_and_serve(config: Config, net: Net) -> Result<Running, Error> {
                     let path = dir.join(SNAPSHOTS_DIR);
                     let snapshots = SnapshotRoot::open(path.clone(), guard)
                         .map_err(|source| Error::Io { path, source })?;
-                    Some((server.clone(), store, Arc::new(snapshots)))
+                    let snapshots = Arc::new(snapshots);
+                    Some((server.clone(), Storage { dir: dir.clone(), store, snapshots, health }))
                 }
                 None => None,
             };
@@ -110,16 +114,16 @@ async fn open_and_serve(config: Config, net: Net) -> Result<Running, Error> {
             let solo = Arc::new(Solo::start(machine, metrics.clone(), observe)?);
             (LogKind::Solo(solo.clone()), solo, None)
         }
-        Some((server, store, snapshots)) => {
+        Some((server, storage)) => {
             let replica = LogApplier::open(ApplierParts {
                 machine,
                 cluster,
                 founder: server.founder,
-                snapshots: snapshots.clone(),
+                snapshots: storage.snapshots.clone(),
                 metrics: metrics.clone(),
                 observe: Box::new(observe),
             })?;
-            let raft = Arc::new(RaftLog::start(&server, net.clone(), store, replica, snapshots).await?);
+            let raft = Arc::new(RaftLog::start(&server, net.clone(), storage, replica).await?);
             (LogKind::Raft(raft.clone()), raft.clone(), Some(raft))
         }
     };

@@ -18,6 +18,7 @@ use crate::command::Op;
 use crate::context::stop::{Stop, stopped};
 use crate::error::Error;
 use crate::log::Leadership;
+use crate::raft::loops::disks;
 use crate::server::liveness;
 use crate::server::namespace::Namespace;
 use crate::store::{Read, keys};
@@ -94,6 +95,9 @@ pub fn begin(namespace: &Arc<Namespace>) -> Result<Term, Error> {
     let mut loops = JoinSet::new();
     loops.spawn(liveness::run(namespace.clone(), stopped.clone()));
     loops.spawn(namespace.skew.clone().run(stopped.clone()));
+    let polling = namespace.clone();
+    let polls_until = stopped.clone();
+    loops.spawn(async move { disks::run(&polling.servers, polls_until).await });
     namespace.bricks.spawn_loops(&mut loops, &stopped);
     namespace.tree.spawn_loops(&mut loops, &stopped);
     namespace.jobs.spawn_loops(&mut loops, &stopped);

@@ -89,6 +89,8 @@ pub struct Inode {
     pub is_volume: Since<4, bool>,
     /// See [`Attr::data`].
     pub data: Since<5, Ranges>,
+    /// See [`Attr::known_holes`].
+    pub known_holes: Since<5, Ranges>,
     /// When the chunks of the file's top were last written.
     pub epochs: Since<5, Epochs>,
     /// The bytes of its sealed layers that the file's top has replaced.
@@ -127,6 +129,7 @@ impl Inode {
             layered: self.layered,
             is_volume: self.is_volume,
             data: self.data.clone(),
+            known_holes: self.known_holes.clone(),
             written: self.epochs,
         }
     }
@@ -473,6 +476,7 @@ pub(crate) mod tests {
                 layered: false.into(),
                 is_volume: false.into(),
                 data: Default::default(),
+                known_holes: Default::default(),
                 epochs: Default::default(),
                 overwrites: Default::default(),
                 parent: Ino(1),
@@ -574,8 +578,7 @@ pub(crate) mod tests {
                 draining: BTreeSet::from([BrickId(2)]),
                 rebalancing: true,
                 repair_after_ms: 1000,
-                syncs_per_brick: 2,
-                forced: Default::default(),
+                ..DesiredState::new(0)
             },
             "0106ac02010201e80702",
         );

@@ -402,7 +402,8 @@ async fn brick_that_stays_down_is_replaced() {
     until("the brick is dead", async || (!is_alive(&cluster.map().await, 4)).then_some(())).await;
     let moved = || cluster.running.as_ref().unwrap().metrics().replicas_moved;
     assert_eq!(moved(), 0, "five minutes have not passed");
-    let change = SettingsChange { repair_after_ms: Some(1), syncs_per_brick: Some(64) };
+    let change =
+        SettingsChange { repair_after_ms: Some(1), syncs_per_brick: Some(64), ..SettingsChange::default() };
     assert_eq!(cluster.request(ClusterRequest::Configure(change)).await, Ok(ClusterReply::Done));
     until("other bricks have replaced the dead one", async || {
         cluster.finish_resyncs().await;

@@ -64,6 +64,8 @@ pub struct FakeBrick {
     pub free_bytes: AtomicU64,
     /// The number of chunks that heartbeats report.
     pub chunk_count: AtomicU64,
+    /// The service time that heartbeats report, in microseconds.
+    pub service_time_us: AtomicU64,
     /// Whether the leader has asked for a worker.
     pub has_worker: AtomicBool,
     /// Counts the requests to check access grants again. Such a request fails while `rejects_rechecks` is set.
@@ -108,6 +110,7 @@ impl FakeBrick {
             chunks: Mutex::new(BTreeSet::new()),
             listings: AtomicU64::new(0),
             free_bytes: AtomicU64::new(500 << 30),
+            service_time_us: AtomicU64::new(0),
             chunk_count: AtomicU64::new(0),
             has_worker: AtomicBool::new(false),
             rechecks: AtomicU64::new(0),
@@ -455,6 +458,7 @@ async fn send_heartbeats(brick: Arc<FakeBrick>, net: Net, to: Endpoint) {
                     total_bytes: 1000 << 30,
                     free_bytes: brick.free_bytes.load(Ordering::SeqCst),
                     chunks: brick.chunk_count.load(Ordering::SeqCst),
+                    service_time_us: (brick.service_time_us.load(Ordering::SeqCst) as u32).into(),
                     ..BrickReport::default()
                 },
             });

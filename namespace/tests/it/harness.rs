@@ -53,7 +53,16 @@ pub fn flush(flush: Flush) -> FsRequest {
 }
 
 pub fn empty_flush(ino: Ino, grant: DataVersion) -> Flush {
-    Flush { ino, grant, storage: None, written: None, data: Default::default(), then: None, release: false }
+    Flush {
+        ino,
+        grant,
+        storage: None,
+        written: None,
+        data: Default::default(),
+        holes: Default::default(),
+        then: None,
+        release: false,
+    }
 }
 
 /// Writes that allocate every byte up to `end`.

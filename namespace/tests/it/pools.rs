@@ -431,7 +431,7 @@ async fn pool_with_files_is_not_removed() {
 async fn leader_begins_the_rebuilds_of_a_lost_brick() {
     let cluster = service(4).await;
     assert_eq!(ask(&cluster, create("archive", coded(2, 1, 1))).await, PoolReply::Done);
-    let settings = SettingsChange { repair_after_ms: Some(0), syncs_per_brick: None };
+    let settings = SettingsChange { repair_after_ms: Some(0), ..SettingsChange::default() };
     cluster.request(ClusterRequest::Configure(settings)).await.unwrap();
     cluster.bricks[0].sends_heartbeats.store(false, Ordering::SeqCst);
     cluster.request(ClusterRequest::BrickStopping { brick: BrickId(0), boot: BootId(1) }).await.unwrap();

@@ -135,6 +135,7 @@ async fn servers_catch_up_and_join_under_load() {
     let short_log = |timing: &mut Timing| {
         timing.snapshot_every = 100;
         timing.keep_entries = 20;
+        timing.lag_entries = 100;
     };
     let mut servers = RaftCluster::new(3, short_log).await;
     let load = Load::start(&servers, 4).await;

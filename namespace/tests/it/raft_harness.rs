@@ -39,12 +39,23 @@ pub(crate) struct Links {
     /// Out of a thousand RPCs, this many lose their request, and as many lose their reply.
     pub(crate) lost: AtomicU64,
     pub(crate) calls: AtomicU64,
+    /// The round trip of RPCs between servers, by destination address.
+    pub(crate) round_trips: Mutex<BTreeMap<u64, Duration>>,
 }
 
 impl FaultSchedule for Links {
     fn fate(&self, from: &Identity, to: u64) -> Fate {
         if self.partitioned.lock().unwrap().contains(&(from.node, to)) {
             return Fate { arrives_after: None, ..Fate::default() };
+        }
+        if let Some(round_trip) =
+            self.round_trips.lock().unwrap().get(&to).filter(|_| from.role == Role::Namespace)
+        {
+            return Fate {
+                arrives_after: Some(*round_trip / 2),
+                reply_after: *round_trip / 2,
+                breaks_after: None,
+            };
         }
         let call = self.calls.fetch_add(1, Ordering::Relaxed);
         // The faults are deterministic, given the order of the RPCs.

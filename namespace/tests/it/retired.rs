@@ -228,6 +228,7 @@ fn stored_answers_of_protocol_1_are_returned_to_retries() {
         layered: false.into(),
         is_volume: false.into(),
         data: Default::default(),
+        known_holes: Default::default(),
         written: Default::default(),
     };
     let stored_attr =

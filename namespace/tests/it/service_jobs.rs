@@ -289,7 +289,7 @@ async fn failure_of_a_deleted_file_is_forgotten() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn workers_rebuild_the_chains_of_a_lost_brick() {
     let (cluster, ..) = site().await;
-    let settings = SettingsChange { repair_after_ms: Some(0), syncs_per_brick: None };
+    let settings = SettingsChange { repair_after_ms: Some(0), ..SettingsChange::default() };
     cluster.request(ClusterRequest::Configure(settings)).await.unwrap();
     cluster.bricks[0].sends_heartbeats.store(false, Ordering::SeqCst);
     cluster.request(ClusterRequest::BrickStopping { brick: BrickId(0), boot: BootId(1) }).await.unwrap();

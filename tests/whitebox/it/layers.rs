@@ -420,6 +420,7 @@ async fn plain_punch_uncovers_no_lower_layer() -> Result<()> {
         storage: Some(Storage::Forget(Added((0, file.attr.layout.chunk_bytes.into())))),
         written: None,
         data: Default::default(),
+        holes: Default::default(),
         then: None,
         release: false,
     };

@@ -83,6 +83,8 @@ pub struct FileVersion {
     pub truncations: u64,
     /// See [`Attr::data`](super::Attr::data).
     pub data: Ranges,
+    /// See [`Attr::known_holes`](super::Attr::known_holes).
+    pub known_holes: Ranges,
     /// Its layers, from the top.
     pub layers: Vec<Layer>,
 }

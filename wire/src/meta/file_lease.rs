@@ -19,7 +19,7 @@ use crate::layer::{Holes, Layer};
 use crate::layout::FileLayout;
 use crate::meta::volume::SnapshotRef;
 use crate::meta::{Access, Attr, DeferredSetAttr, FileFlags, Reservation, ReservationChange, Timestamp};
-use crate::ranges::Ranges;
+use crate::ranges::{HoleChanges, Ranges};
 use crate::version::{Added, Since};
 
 /// Most files in one [`LeaseRequest::Opens`], [`LeaseRequest::Release`] or [`LeaseRequest::Glimpsed`].
@@ -225,6 +225,8 @@ pub struct Flush {
     pub written: Option<Written>,
     /// Bytes to add to [`Attr::data`], in at most [`MAX_FLUSHED_RANGES`].
     pub data: Since<5, Ranges>,
+    /// What the writes do to [`Attr::known_holes`]. Each set has at most [`MAX_FLUSHED_RANGES`].
+    pub holes: Since<5, HoleChanges>,
     /// Attribute changes after those writes. A new size needs the exclusive lease.
     pub then: Option<DeferredSetAttr>,
     /// The client releases the lease. The bricks have committed all its writes.

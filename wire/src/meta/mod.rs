@@ -37,11 +37,12 @@ pub use check::{
 pub use cluster::{
     AdoptRejection, AuthorityText, BackupReply, BackupRequest, BrickRegistration, BrickRejection,
     BrickReport, Class, ClassSetting, ClockReading, ClockSkew, ClusterReply, ClusterRequest, ClusterStatus,
-    Cold, DesiredState, DiskSpace, Downtime, Order, ServerDisk, SlowDisk, Loss, LossReport, MAX_CLASS_NAME_BYTES, MAX_CLASS_SETTINGS, MAX_CLASSES,
-    MAX_CLOCK_STEP, MAX_MAP_BYTES, MAX_PATHS, NewBrick, PoolChange, PoolRejection, PoolReply, PoolRequest,
-    PoolStatus, Process, ProcessVersion, RejectedBrick, RenewalNews, RenewalQuery, RepairObstacle, Rollback,
-    SeenMap, ServerInfo, ServerRejection, SessionAttempt, SessionClass, SessionGrant, SessionStatus,
-    SettingsChange, Sharing, UpgradeRequest, Versions, WORKER_MOUNT, is_full, slewed,
+    Cold, DesiredState, DiskSpace, Downtime, Loss, LossReport, MAX_CLASS_NAME_BYTES, MAX_CLASS_SETTINGS,
+    MAX_CLASSES, MAX_CLOCK_STEP, MAX_MAP_BYTES, MAX_PATHS, NewBrick, Order, PoolChange, PoolRejection,
+    PoolReply, PoolRequest, PoolStatus, Process, ProcessVersion, RejectedBrick, RenewalNews, RenewalQuery,
+    RepairObstacle, Rollback, SeenMap, ServerDisk, ServerInfo, ServerRejection, SessionAttempt, SessionClass,
+    SessionGrant, SessionStatus, SettingsChange, Sharing, SlowDisk, UpgradeRequest, Versions, WORKER_MOUNT,
+    is_full, slewed,
 };
 pub use credential::{CredentialInfo, CredentialRequest, MAX_CREDENTIALS};
 pub use delegation::{
@@ -154,6 +155,9 @@ impl Protocol for MetaProtocol {
     }
 
     fn proves_liveness(call: &MetaCall) -> bool {
-        matches!(call.request, MetaRequest::Cluster(ClusterRequest::Heartbeat { .. } | ClusterRequest::Renew { .. }))
+        matches!(
+            call.request,
+            MetaRequest::Cluster(ClusterRequest::Heartbeat { .. } | ClusterRequest::Renew { .. })
+        )
     }
 }

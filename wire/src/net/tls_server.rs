@@ -231,7 +231,8 @@ async fn handshake(
         return Err(NotAdmitted::Closed);
     }
     let secrets = Arc::default();
-    let uses_reserve = acceptor.permits.available_permits() < shared.config().connections_most / RESERVE_DIVISOR;
+    let uses_reserve =
+        acceptor.permits.available_permits() < shared.config().connections_most / RESERVE_DIVISOR;
     let mut stream = acceptor.accept(shared, ByRecord::new(stream), &secrets, from).await?;
     let certified = match peer_holder(stream.get_ref().1.peer_certificates()) {
         Ok(holder) => holder,

@@ -108,6 +108,24 @@ async fn connections_follow_the_load() {
     assert_eq!(pair.client.counters().connections_failed.get(), 0);
 }
 
+/// The listener takes 64 connections, and keeps the last for an administrator.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn administrator_reaches_a_crowded_listener() {
+    let pair = pair_with(any_tls(), NetConfig { connections_most: 64, ..NetConfig::default() }).await;
+    let mut connected = Vec::new();
+    let mut connects = async |role| {
+        let net = pair.cluster.net(role);
+        let reply = net.call(&pair.to, Service::Brick, Frame::new("hello"), deadline()).await;
+        connected.push(net);
+        reply.is_ok()
+    };
+    for _ in 0..63 {
+        assert!(connects(Role::Client).await);
+    }
+    assert!(!connects(Role::Client).await);
+    while !soon("the rejected connection has ended", connects(Role::Admin)).await {}
+}
+
 /// `Net::apart` opens its own connection, and reuses it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn separate_net_has_its_own_connections() {

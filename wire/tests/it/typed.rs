@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use wire::frame::Frame;
 use wire::net::typed::Typed;
-use wire::net::{BoxFuture, CallError, Delivery, Peer, Protocol, Role, Service, TypedHandler};
+use wire::net::{BoxFuture, CallError, Delivery, NetConfig, Peer, Protocol, Role, Service, TypedHandler};
 use wire::status::{Advice, Status};
 
 use crate::support::*;
@@ -17,12 +17,18 @@ struct Sums;
 enum Request {
     Add(u32, u32),
     Fail,
+    Hang,
+    Heartbeat,
 }
 
 impl Protocol for Sums {
     const SERVICE: Service = Service::Brick;
     type Request = Request;
     type Reply = u32;
+
+    fn proves_liveness(request: &Request) -> bool {
+        matches!(request, Request::Heartbeat)
+    }
 }
 
 struct Adder;
@@ -38,6 +44,8 @@ impl TypedHandler<Sums> for Adder {
             match request {
                 Request::Add(a, b) => (Ok(a + b), payload),
                 Request::Fail => (Err(Status::DiskFailed), Bytes::new()),
+                Request::Hang => std::future::pending().await,
+                Request::Heartbeat => (Ok(0), Bytes::new()),
             }
         })
     }
@@ -81,4 +89,24 @@ async fn undecodable_reply_is_malformed() {
         .unwrap_err();
     assert!(matches!(error, CallError::Malformed { what: "reply", .. }), "{error}");
     assert_eq!(error.delivery(), Delivery::Sent);
+}
+
+/// The service reads no further call from a connection that has two in progress.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn heartbeat_passes_calls_that_fill_the_connection() {
+    let cluster = Cluster::new(1);
+    let config = NetConfig { calls_in_progress: 2, tls_connections: 1, ..NetConfig::default() };
+    let brick = cluster.net_with(Role::Brick, config.clone());
+    let client = cluster.net_with(Role::Client, config);
+    let handler = Typed::<Sums, _>::handler(Arc::new(Adder));
+    let serving = brick.serve(&any_tls(), Service::Brick, handler).await.unwrap();
+    let to = serving.endpoint();
+    let mut hanging = tokio::task::JoinSet::new();
+    for client in std::iter::repeat_n(client.clone(), 4) {
+        hanging.spawn(
+            async move { client.request::<Sums>(&to, &Request::Hang, Bytes::new(), deadline()).await },
+        );
+    }
+    until("the connection is full", || brick.counters().serving_now.get() == 2).await;
+    client.request::<Sums>(&to, &Request::Heartbeat, Bytes::new(), deadline()).await.unwrap();
 }

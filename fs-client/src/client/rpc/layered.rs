@@ -98,10 +98,13 @@ impl Rpc {
         let (key, Piece { index, offset, len, .. }) = (stack.key(piece.index), piece);
         if !stack.is_flat_from(stack.start_of(index)) {
             let range = Extent { offset, len };
-            if self.needs_grants() {
-                return Box::pin(self.read_at_one_brick(stack, index, range)).await;
-            }
-            return Box::pin(self.read_runs(stack, index, range)).await;
+            // The type is erased, or the compiler exceeds its recursion limit in every program that spawns a write.
+            let read: wire::net::BoxFuture<'_, _> = if self.needs_grants() {
+                Box::pin(self.read_at_one_brick(stack, index, range))
+            } else {
+                Box::pin(self.read_runs(stack, index, range))
+            };
+            return read.await;
         }
         let read = |chain| BrickRequest::Read { chain, key, offset, len };
         let (route, needs) = (Route::Layout(stack.layout), || vec![Need::read(key, offset, len)]);

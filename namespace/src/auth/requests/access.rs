@@ -62,6 +62,7 @@ fn role_allows(role: Role, request: &MetaRequest) -> bool {
             | C::DrainBrick { .. }
             | C::RemoveBrick { .. }
             | C::Rebalance { .. }
+            | C::Order(_)
             | C::Configure(_)
             | C::Adopt { .. }
             | C::FreeLost

@@ -89,9 +89,16 @@ struct Count {
 /// The groups to create, each as its bricks in the order of the positions. A brick that joins a pool later gets most of
 /// its share through moved replicas.
 pub fn due(map: &ClusterMap, pool: PoolId, desired: &DesiredState) -> Vec<Vec<BrickId>> {
+    let Some((code, _)) = code_and_limit(map, pool) else { return Vec::new() };
+    let places = growth::usable(map, pool, desired).len() * GROUPS_PER_BRICK;
+    up_to(map, pool, desired, places.div_ceil(code.width()))
+}
+
+/// The groups that a pool lacks if it should have `total` of them.
+pub fn up_to(map: &ClusterMap, pool: PoolId, desired: &DesiredState, total: usize) -> Vec<Vec<BrickId>> {
     let Some((code, per_host)) = code_and_limit(map, pool) else { return Vec::new() };
     let mut usable = growth::usable(map, pool, desired);
-    let numbers = map.groups_in(pool).count()..(usable.len() * GROUPS_PER_BRICK).div_ceil(code.width());
+    let numbers = map.groups_in(pool).count()..total;
     let mut counts: BTreeMap<BrickId, Count> = BTreeMap::new();
     let count = |counts: &mut BTreeMap<BrickId, Count>, position: usize, brick| {
         let count = counts.entry(brick).or_default();

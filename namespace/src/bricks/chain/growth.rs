@@ -11,6 +11,8 @@
 //! 3. After the due chains are created, none is due (`number_of_chains_stays_bounded`).
 //! 4. Growth stops at [`MAX_CHAINS_PER_BRICK`] chains for each brick. Bricks that join later get their share through
 //!    moved replicas ([`super::plan`], `number_of_chains_stays_bounded`).
+//! 5. Large bricks get that many from the start. A repair needs space for a whole chain on one brick, so small chains let
+//!    it work on fuller disks (`department_repairs_a_lost_disk_at_88_percent`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,12 +21,20 @@ use wire::map::{Chain, ClusterMap, Redundancy, Replica, ReplicaState};
 use wire::meta::DesiredState;
 
 use super::groups;
+use super::plan::Space;
 use super::tables::{self, Forms};
+use crate::command::bricks::PoolSize;
 
 /// The number of chains of which each brick is the head in a new cluster.
 pub const HEADS_PER_BRICK: usize = 4;
 /// No more chains are created once there are this many for each brick.
 pub const MAX_CHAINS_PER_BRICK: usize = 4 * HEADS_PER_BRICK;
+/// A brick of this size is large.
+const LARGE_BRICK_BYTES: u64 = 1 << 40;
+/// The groups of one pool in which each large brick is.
+const GROUPS_PER_LARGE_BRICK: usize = 4 * groups::GROUPS_PER_BRICK;
+/// Large bricks get no further chains once the map has this many, which take about a fifth of its limit.
+const MAX_CHAINS_FOR_LARGE_BRICKS: usize = 16_384;
 
 /// The bricks that can get new chains of a pool, each with its host.
 pub fn usable<'a>(map: &'a ClusterMap, pool: PoolId, desired: &DesiredState) -> Vec<(BrickId, &'a str)> {
@@ -48,6 +58,53 @@ pub fn due(map: &ClusterMap, pool: PoolId, desired: &DesiredState) -> Vec<Vec<Br
             usable.len() >= desired.initial_bricks as usize
         };
     if can_start { of(map, pool, &usable) } else { Vec::new() }
+}
+
+/// The size that a pool should have for its large bricks, if it is smaller (invariant 5).
+pub fn for_large_bricks(
+    map: &ClusterMap,
+    pool: PoolId,
+    desired: &DesiredState,
+    space: &BTreeMap<BrickId, Space>,
+) -> Option<PoolSize> {
+    let is_large =
+        |brick: &BrickId| space.get(brick).is_some_and(|space| space.total_bytes >= LARGE_BRICK_BYTES);
+    let large = usable(map, pool, desired).iter().filter(|(brick, _)| is_large(brick)).count();
+    let spare = MAX_CHAINS_FOR_LARGE_BRICKS.saturating_sub(map.chains.len());
+    let count = match map.pool(pool)?.redundancy.code() {
+        Some(code) => {
+            let groups = map.groups_in(pool).count();
+            (large * GROUPS_PER_LARGE_BRICK / code.width()).min(groups + spare / code.width())
+        }
+        None => (large * MAX_CHAINS_PER_BRICK).min(live_chains(map, pool).count() + spare),
+    };
+    Some(PoolSize { pool, count }).filter(|size| !up_to(map, desired, *size).is_empty())
+}
+
+/// The chains or groups that a pool lacks for this size. A pool that still waits for its first ones gets none.
+pub fn up_to(map: &ClusterMap, desired: &DesiredState, size: PoolSize) -> Vec<Vec<BrickId>> {
+    let PoolSize { pool, count } = size;
+    let Some(existing) = map.pool(pool).filter(|_| live_chains(map, pool).next().is_some()) else {
+        return Vec::new();
+    };
+    if is_coded(map, pool) {
+        return groups::up_to(map, pool, desired, count);
+    }
+    let replicas = usize::from(existing.redundancy.replicas());
+    let usable = usable(map, pool, desired);
+    if usable.len() < replicas {
+        return Vec::new();
+    }
+    let mut matcher = Matcher::with_chains(&usable, live_chains(map, pool));
+    let next = |_| {
+        let head = matcher.order.iter().copied().min_by_key(|brick| matcher.chains.get(brick).copied())?;
+        Some(matcher.group(head, replicas))
+    };
+    (live_chains(map, pool).count()..count).map_while(next).collect()
+}
+
+fn live_chains(map: &ClusterMap, pool: PoolId) -> impl Iterator<Item = &Chain> {
+    map.chains_in(pool).filter(|chain| !chain.is_lost())
 }
 
 fn is_coded(map: &ClusterMap, pool: PoolId) -> bool {
@@ -113,13 +170,8 @@ fn for_newcomers(
     usable: &[(BrickId, &str)],
     replicas: usize,
 ) -> Vec<Vec<BrickId>> {
-    let mut matcher = Matcher::new(usable);
-    let mut chains = 0;
-    for chain in map.chains_in(pool).filter(|chain| !chain.is_lost()) {
-        chains += 1;
-        let members: Vec<BrickId> = chain.members.iter().map(|m| m.brick).collect();
-        matcher.count(&members);
-    }
+    let mut matcher = Matcher::with_chains(usable, live_chains(map, pool));
+    let chains = live_chains(map, pool).count();
     let mut groups = Vec::new();
     let newcomers: Vec<_> = usable.iter().filter(|(brick, _)| !matcher.chains.contains_key(brick)).collect();
     for (brick, _) in newcomers {
@@ -166,6 +218,16 @@ impl<'a> Matcher<'a> {
             chains: BTreeMap::new(),
             together: BTreeMap::new(),
         }
+    }
+
+    /// A matcher that has counted the existing chains.
+    fn with_chains<'c>(bricks: &[(BrickId, &'a str)], chains: impl Iterator<Item = &'c Chain>) -> Self {
+        let mut matcher = Self::new(bricks);
+        for chain in chains {
+            let members: Vec<BrickId> = chain.members.iter().map(|m| m.brick).collect();
+            matcher.count(&members);
+        }
+        matcher
     }
 
     fn count(&mut self, group: &[BrickId]) {

@@ -31,7 +31,7 @@ pub mod tables;
 use std::collections::BTreeSet;
 
 use wire::id::{BrickId, ChainEpoch};
-use wire::map::{Chain, Replica, ReplicaState};
+use wire::map::{Chain, ClusterMap, Replica, ReplicaState};
 
 /// Why a replica cannot be declared resynced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -257,6 +257,16 @@ fn remove(chain: &mut Chain, brick: BrickId) -> bool {
     changed
 }
 
+/// Whether every chain has exactly its replicas, all of them serve, and no rebuild runs. Lost chains of a replicated
+/// pool do not count, because they never return.
+pub fn is_settled(map: &ClusterMap) -> bool {
+    let is_whole = |chain: &Chain| {
+        let replicas = usize::from(map.replicas_of(chain.id));
+        chain.is_lost() || (chain.members.len() == replicas && chain.serving().count() == replicas)
+    };
+    map.chains.values().all(is_whole) && map.pools.groups.values().all(|group| group.is_whole(map))
+}
+
 /// Applies `edit` to every replica, and then derives the other states. With a serving replica, the live ones resync and
 /// none is last-serving. Without one, the live ones wait. Serving replicas move to the front, and the order otherwise
 /// stays.
@@ -283,7 +293,9 @@ fn change(chain: &mut Chain, edit: impl FnMut(&mut Replica)) -> bool {
 }
 
 #[cfg(test)]
-mod plan_tests;
+mod department_tests;
+#[cfg(test)]
+pub(crate) mod plan_tests;
 #[cfg(test)]
 pub(crate) mod pool_tests;
 #[cfg(test)]

@@ -29,14 +29,17 @@
 //! 11. One plan admits at most one brick to a placement group, so the map alone decides whether [`groups`] allows it.
 //!     A group has one move at a time.
 //! 12. No move lowers the number of hosts that a chain or a group survives, unless it is forced ([`separation`]).
+//! 13. A brick that returns keeps its chains, and their unfinished replacements leave
+//!     (`returning_brick_cancels_its_replacement`).
 
+mod balance;
 mod rebuilds;
 mod separation;
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
-use wire::id::{BootId, BrickId, ChainId, GroupId};
+use wire::id::{BootId, BrickId, ChainId, GroupId, PoolId};
 use wire::map::{Chain, ClusterMap, Group, ReplicaState};
 use wire::meta::{BrickReport, DesiredState, RepairObstacle, is_full};
 
@@ -92,6 +95,12 @@ pub struct Facts {
     pub partitioned: BTreeSet<[BrickId; 2]>,
     /// The pairs that have been partitioned for as long as a brick may be down.
     pub long_partitioned: BTreeSet<[BrickId; 2]>,
+    /// The bricks with slow disks. They get a replica only if no other brick can.
+    pub slow: BTreeSet<BrickId>,
+    /// Whether a rebalance must begin no further move for now. The moves in progress continue.
+    pub holds_rebalance: bool,
+    /// Whether the administrator has recently stopped a rebalance. Its moves in progress finish.
+    pub has_stopped_rebalance: bool,
 }
 
 /// Two bricks in ascending order.
@@ -190,7 +199,7 @@ pub fn plan(map: &ClusterMap, desired: &DesiredState, facts: &Facts) -> Plan {
     let stuck = planner.replace();
     planner.spread();
     let mut even = false;
-    if desired.rebalancing {
+    if desired.rebalancing && !facts.holds_rebalance {
         even = !planner.can_be_more_even();
         planner.balance();
     }
@@ -202,6 +211,24 @@ pub fn plan(map: &ClusterMap, desired: &DesiredState, facts: &Facts) -> Plan {
 /// The chains that lack a replica and cannot get one.
 pub fn stuck(map: &ClusterMap, desired: &DesiredState, facts: &Facts) -> Vec<(ChainId, RepairObstacle)> {
     Planner::new(map, desired, facts).replace()
+}
+
+/// Whether a move would help between two bricks whose loads differ much.
+pub fn is_uneven(map: &ClusterMap, desired: &DesiredState, facts: &Facts) -> bool {
+    Planner::new(map, desired, facts).is_uneven()
+}
+
+/// The pools whose largest chain fits on none of the bricks that could replace one of its replicas.
+pub fn too_full_to_repair(map: &ClusterMap, desired: &DesiredState, facts: &Facts) -> Vec<PoolId> {
+    let planner = Planner::new(map, desired, facts);
+    let fits_nowhere = |chain: &Chain| {
+        let is_other = |brick: &&BrickId| planner.suits(**brick, chain) && chain.state_of(**brick).is_none();
+        let mut others = map.bricks.keys().filter(is_other).peekable();
+        others.peek().is_some() && others.all(|brick| !planner.has_space(*brick, chain))
+    };
+    let size = |chain: &&Chain| planner.known_size(chain.id).unwrap_or(0);
+    let largest = |pool: PoolId| map.chains_in(pool).max_by_key(size).filter(|chain| size(chain) > 0);
+    map.all_pools().map(|pool| pool.id).filter(|pool| largest(*pool).is_some_and(fits_nowhere)).collect()
 }
 
 impl<'a> Planner<'a> {
@@ -391,18 +418,36 @@ impl<'a> Planner<'a> {
         RelativeLoad { shares: shares + self.share_of(chain), weight }
     }
 
-    /// The planned replica that the chain needs least: one that shares a host, then one that is leaving, then the one
-    /// with the highest relief. In a tie it is the oldest, because the others may have joined to replace it.
+    /// Orders two bricks for a new replica of the chain, the better one first.
+    fn by_preference(&self, chain: ChainId, a: BrickId, b: BrickId) -> Ordering {
+        let is_slow = |brick| self.facts.slow.contains(&brick);
+        is_slow(a).cmp(&is_slow(b)).then(self.cost(a, chain).cmp(&self.cost(b, chain))).then(a.cmp(&b))
+    }
+
+    /// The replica that has joined last, if it is still syncing and no rebalance wants it (invariant 13).
+    fn unfinished_replacement(&self, chain: &Chain) -> Option<BrickId> {
+        let may_be_moving = (self.desired.rebalancing || self.facts.has_stopped_rebalance)
+            && chain.serving().count() >= self.replicas(chain);
+        chain.syncing().last().filter(|_| !may_be_moving)
+    }
+
+    /// The planned replica that the chain needs least: one that shares a host, then one that is leaving, then an
+    /// unfinished replacement, then the one with the highest relief. In a tie it is the oldest, because the others may
+    /// have joined to replace it.
     fn least_needed(&self, chain: ChainId) -> Option<BrickId> {
         let planned = self.planned_replicas(chain);
         let leaves = |brick: BrickId| {
             let found = self.map.chains.get(&chain);
             found.and_then(|c| c.state_of(brick)) == Some(ReplicaState::Leaving)
         };
+        let unfinished = self.map.chains.get(&chain).and_then(|chain| self.unfinished_replacement(chain));
+        let urgency = |brick: BrickId| (leaves(brick), Some(brick) == unfinished);
         // `max_by` returns the last of equal elements.
         planned.iter().rev().copied().max_by(|a, b| {
             let hosts = self.is_crowded(chain, *a, planned).cmp(&self.is_crowded(chain, *b, planned));
-            hosts.then(leaves(*a).cmp(&leaves(*b))).then(self.relief(*a, chain).cmp(&self.relief(*b, chain)))
+            hosts
+                .then(urgency(*a).cmp(&urgency(*b)))
+                .then(self.relief(*a, chain).cmp(&self.relief(*b, chain)))
         })
     }
 
@@ -497,9 +542,11 @@ impl<'a> Planner<'a> {
             && !self.weakens_group(chain, brick, hosts::holder)
     }
 
+    /// Whether the brick runs, and is not about to stop for maintenance.
     fn is_up(&self, brick: BrickId) -> bool {
         self.map.bricks.get(&brick).is_some_and(|b| b.alive && b.boot != BootId(0))
             && self.facts.space.contains_key(&brick)
+            && !self.desired.maintenance.contains(self.host(brick))
     }
 
     /// Whether the brick is up and could join the chain, and the space for it is not reserved.
@@ -510,13 +557,17 @@ impl<'a> Planner<'a> {
             && self.facts.space.get(&brick).is_some_and(|space| Self::usable_bytes(space) >= needed)
     }
 
+    /// Whether the brick takes part in as many moves as it may.
+    fn is_busy(&self, brick: BrickId) -> bool {
+        self.syncs.get(&brick).copied().unwrap_or(0) >= self.desired.syncs_per_brick
+    }
+
     /// Whether the brick can join the chain now.
     fn can_join(&self, brick: BrickId, chain: &Chain) -> bool {
-        let busy = |brick| self.syncs.get(&brick).copied().unwrap_or(0) >= self.desired.syncs_per_brick;
-        self.can_hold(brick, chain)
+        !self.is_busy(brick)
+            && chain.head().is_some_and(|head| !self.is_busy(head))
             && !self.facts.truncating.contains(&brick)
-            && !busy(brick)
-            && !chain.head().is_none_or(busy)
+            && self.can_hold(brick, chain)
     }
 
     fn join(&mut self, chain: &Chain, brick: BrickId) {
@@ -530,8 +581,7 @@ impl<'a> Planner<'a> {
     fn best(&self, chain: &Chain, members: &[BrickId]) -> Option<BrickId> {
         let on_other_host = |brick: &BrickId| !self.shares_host(*brick, members);
         let all = || self.map.bricks.keys().copied();
-        let lightest =
-            |a: &BrickId, b: &BrickId| self.cost(*a, chain.id).cmp(&self.cost(*b, chain.id)).then(a.cmp(b));
+        let lightest = |a: &BrickId, b: &BrickId| self.by_preference(chain.id, *a, *b);
         let now = || all().filter(|b| self.can_join(*b, chain) && self.keeps_hosts(chain, *b));
         if let Some(best) = now().filter(on_other_host).min_by(lightest) {
             return Some(best);
@@ -616,88 +666,13 @@ impl<'a> Planner<'a> {
             }
             let now = self.map.bricks.keys().copied().filter(|b| self.can_join(*b, chain));
             let on_other_host = now.filter(|b| !self.shares_host(*b, &planned));
-            let lightest = |a: &BrickId, b: &BrickId| {
-                self.cost(*a, chain.id).cmp(&self.cost(*b, chain.id)).then(a.cmp(b))
-            };
-            if let Some(brick) = on_other_host.min_by(lightest) {
+            if let Some(brick) = on_other_host.min_by(|a, b| self.by_preference(chain.id, *a, *b)) {
                 self.join(chain, brick);
                 // This picks the same replica that will leave after the new one has resynced.
                 if let Some(surplus) = self.least_needed(chain.id) {
                     self.drop_from(chain.id, surplus);
                 }
             }
-        }
-    }
-
-    /// Whether moving the chain's replica from `from` to `to` respects the separation of hosts.
-    fn fits(&self, chain: &Chain, from: BrickId, to: BrickId) -> bool {
-        let others: Vec<_> = self.planned_replicas(chain.id).iter().copied().filter(|b| *b != from).collect();
-        // The new replica must not share a host unless the old one did, and the old one must be the least needed
-        // afterwards.
-        let crowded = self.shares_host(from, &others);
-        crowded || (!self.shares_host(to, &others) && !others.iter().any(|b| self.shares_host(*b, &others)))
-    }
-
-    /// The largest chain that is worth moving from the first brick to the second, among those that `may` allows.
-    fn movable(
-        &self,
-        (from, chains): (BrickId, &[&'a Chain]),
-        to: BrickId,
-        may: impl Fn(&Self, &Chain) -> bool,
-    ) -> Option<&'a Chain> {
-        let helps = |chain: &&Chain| {
-            self.planned_replicas(chain.id).contains(&from)
-                && self.cost(to, chain.id).cmp(&self.relief(from, chain.id)) == Ordering::Less
-                && self.fits(chain, from, to)
-                && may(self, chain)
-        };
-        let size = |chain: &&Chain| (self.share_of(chain.id), std::cmp::Reverse(chain.id));
-        chains.iter().copied().filter(helps).max_by_key(size)
-    }
-
-    /// The move that evens the loads most, among those that `may` allows.
-    fn best_move(
-        &self,
-        may: impl Fn(&Self, &Chain, BrickId) -> bool,
-    ) -> Option<(&'a Chain, BrickId, BrickId)> {
-        let mut from: Vec<_> = self.map.bricks.keys().copied().filter(|b| self.keeps(*b)).collect();
-        let mut to = from.clone();
-        from.sort_by(|a, b| self.relative_load(*b).cmp(&self.relative_load(*a)).then(a.cmp(b)));
-        to.sort_by(|a, b| self.relative_load(*a).cmp(&self.relative_load(*b)).then(a.cmp(b)));
-        let mut chains_of: BTreeMap<BrickId, Vec<&'a Chain>> = BTreeMap::new();
-        for chain in self.map.chains.values() {
-            chain.members.iter().for_each(|replica| chains_of.entry(replica.brick).or_default().push(chain));
-        }
-        from.iter().find_map(|from| {
-            let chains = chains_of.get(from)?;
-            // The smallest chain has the highest relief, and a brick's cost is above its relative load.
-            let smallest = chains.iter().map(|chain| chain.id).min_by_key(|chain| self.share_of(*chain))?;
-            let relief = self.relief(*from, smallest);
-            let lighter = to.iter().take_while(|to| self.relative_load(**to).cmp(&relief) == Ordering::Less);
-            lighter.copied().find_map(|to| {
-                self.movable((*from, chains), to, |planner, chain| may(planner, chain, to))
-                    .map(|chain| (chain, *from, to))
-            })
-        })
-    }
-
-    fn can_be_more_even(&self) -> bool {
-        let may = |planner: &Self, chain: &Chain, to| {
-            chain.head().is_some()
-                && !planner.is_being_filled(chain.id)
-                && planner.is_up(to)
-                && planner.could_join(to, chain)
-        };
-        self.best_move(may).is_some()
-    }
-
-    /// Moves replicas from bricks with more than their share to bricks with less.
-    fn balance(&mut self) {
-        while let Some((chain, from, to)) =
-            self.best_move(|planner, chain, to| planner.is_at_rest(chain) && planner.can_join(to, chain))
-        {
-            self.join(chain, to);
-            self.drop_from(chain.id, from);
         }
     }
 }

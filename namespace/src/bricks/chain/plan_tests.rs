@@ -512,3 +512,47 @@ fn first_chains_wait_for_enough_bricks() {
     map.bricks.get_mut(&BrickId(2)).unwrap().alive = false;
     assert_eq!(chains(&map, 1), 0, "one brick cannot hold two copies");
 }
+
+/// Whichever brick is the heaviest, the unfinished replacement leaves, and the head stays.
+#[test]
+fn returning_brick_cancels_its_replacement() {
+    for heaviest in 0..3 {
+        let mut map = bricks(&[0, 1, 2, 3], 2);
+        let id = add_chain(&mut map, &[0, 1]);
+        for _ in 0..3 {
+            add_chain(&mut map, &[heaviest, 3]);
+        }
+        let chain = map.chains.get_mut(&id).unwrap();
+        super::died(chain, &[BrickId(1)]);
+        super::join(chain, BrickId(2));
+        super::returned(chain, BrickId(1));
+        let known = facts(&map);
+        assert_eq!(settle(&mut map, &desired(), &known), 0);
+        let chain = map.chains.get_mut(&id).unwrap();
+        assert_eq!(chain.head(), Some(BrickId(0)));
+        assert_eq!(chain.members.len(), 2);
+
+        chain.members = [0, 1].map(|b| Replica { brick: BrickId(b), state: ReplicaState::Serving }).into();
+        super::join(chain, BrickId(2));
+        let leaves = ChainStep::Leave { chain: id, epoch: chain.epoch, brick: BrickId(2) };
+        assert_eq!(plan(&map, &desired(), &known).steps, [leaves]);
+    }
+}
+
+#[test]
+fn repair_avoids_slow_disks_and_hosts_in_maintenance() {
+    let mut map = bricks(&[0, 1, 2, 3], 2);
+    add_chain(&mut map, &[0]);
+    let joining = |desired: &DesiredState, facts: &Facts| match plan(&map, desired, facts).steps[..] {
+        [ChainStep::Join { brick, .. }] => Some(brick.0),
+        _ => None,
+    };
+    let mut known = facts(&map);
+    let mut desired = desired();
+    desired.maintenance.insert("host1".to_owned());
+    assert_eq!(joining(&desired, &known), Some(2));
+    known.slow.insert(BrickId(2));
+    assert_eq!(joining(&desired, &known), Some(3));
+    desired.maintenance.insert("host3".to_owned());
+    assert_eq!(joining(&desired, &known), Some(2), "a slow copy is better than none");
+}

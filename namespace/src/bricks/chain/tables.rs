@@ -1,6 +1,6 @@
 //! Chooses the chains for new files: those with free space.
 //!
-//! A file is spread over all chains of its table, and keeps that table. If the chains of a full brick stayed in the
+//! A file is spread over many chains of its table, and keeps that table. If the chains of a full brick stayed in the
 //! table for new files, every new file would fail, however much space the other bricks have.
 //!
 //! ```text

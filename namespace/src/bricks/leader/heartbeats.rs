@@ -20,8 +20,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use wire::id::{BootId, BrickId, ChainId, MapEpoch};
-use wire::map::{Chain, ClusterMap, ReplicaState};
-use wire::meta::BrickReport;
+use wire::map::{BrickInfo, Chain, ClusterMap, ReplicaState};
+use wire::meta::{BrickReport, DesiredState};
 use wire::net::Peer;
 
 /// The number of deaths that cause no quarantine.
@@ -58,6 +58,8 @@ struct BrickRecord {
     last_death: Option<Instant>,
     /// The incarnation that was found dead since the last registration.
     condemned: Option<BootId>,
+    /// The last incarnation that has announced its shutdown.
+    stopped_cleanly: Option<BootId>,
 }
 
 /// The leader's record of each brick.
@@ -187,6 +189,39 @@ impl Heartbeats {
     pub fn down_since(&self, map: &ClusterMap) -> Vec<(BrickId, Instant)> {
         let since = |brick: BrickId| self.record.get(&brick).and_then(|s| s.down_since).map(|at| (brick, at));
         map.bricks.values().filter(|b| !b.alive).filter_map(|b| since(b.id)).collect()
+    }
+
+    /// Records that an incarnation has announced its shutdown.
+    pub fn record_clean_stop(&mut self, brick: BrickId, boot: BootId) {
+        self.record.entry(brick).or_default().stopped_cleanly = Some(boot);
+    }
+
+    /// The dead bricks that are expected back: they have stopped cleanly, or their whole host is down. A brick that has
+    /// reported the failure of its disk is not among them.
+    pub fn restarting(&self, map: &ClusterMap) -> BTreeSet<BrickId> {
+        let running_hosts: BTreeSet<&str> =
+            map.bricks.values().filter(|b| b.alive).map(|b| b.host.as_str()).collect();
+        let is_expected = |info: &&BrickInfo| {
+            let record = self.record.get(&info.id);
+            let has_failed =
+                record.and_then(|r| r.report.as_ref()).is_some_and(|report| report.failed.is_some());
+            let has_stopped = record.is_some_and(|record| record.stopped_cleanly == Some(info.boot));
+            !info.alive && !has_failed && (has_stopped || !running_hosts.contains(info.host.as_str()))
+        };
+        map.bricks.values().filter(is_expected).map(|info| info.id).collect()
+    }
+
+    /// The dead bricks that have been down for so long that their replicas are replaced.
+    pub fn lost(&self, map: &ClusterMap, desired: &DesiredState, now: Instant) -> BTreeSet<BrickId> {
+        let restarting = self.restarting(map);
+        let is_lost = |(brick, since): &(BrickId, Instant)| {
+            let wait_ms =
+                if restarting.contains(brick) { desired.restart_wait_ms() } else { desired.repair_after_ms };
+            let is_in_maintenance =
+                map.bricks.get(brick).is_some_and(|info| desired.maintenance.contains(&info.host));
+            !is_in_maintenance && now.saturating_duration_since(*since) >= Duration::from_millis(wait_ms)
+        };
+        self.down_since(map).into_iter().filter(is_lost).map(|(brick, _)| brick).collect()
     }
 
     /// Forgets the bricks that are no longer in the map.
@@ -353,7 +388,7 @@ impl Heartbeats {
 mod tests {
     use super::*;
     use wire::id::{ChainEpoch, ClusterId, NodeId, StoreId};
-    use wire::map::{BrickInfo, Replica};
+    use wire::map::Replica;
     use wire::net::Endpoint;
 
     const DEAD: Duration = Duration::from_millis(2500);
@@ -596,6 +631,38 @@ mod tests {
 
     fn restore_chain(map: &mut ClusterMap) {
         map.chains.get_mut(&ChainId(1)).unwrap().members[0].state = ReplicaState::Serving;
+    }
+
+    #[test]
+    fn brick_that_is_expected_back_is_replaced_later() {
+        let brick = BrickId(1);
+        let minutes_until_lost = |prepare: &dyn Fn(&mut Heartbeats, &mut ClusterMap, &mut DesiredState)| {
+            let mut heartbeats = Heartbeats::new(DEAD, GRACE);
+            let mut map = map();
+            let mut desired = DesiredState::new(0);
+            map.bricks.get_mut(&brick).unwrap().alive = false;
+            prepare(&mut heartbeats, &mut map, &mut desired);
+            let start = Instant::now();
+            heartbeats.expired(&map, start);
+            (0..600)
+                .find(|minute| heartbeats.lost(&map, &desired, start + ms(minute * 60_000)).contains(&brick))
+        };
+        let stop_host = |map: &mut ClusterMap| map.bricks.values_mut().for_each(|info| info.alive = false);
+        assert_eq!(minutes_until_lost(&|_, _, _| {}), Some(5));
+        assert_eq!(minutes_until_lost(&|beats, _, _| beats.record_clean_stop(brick, BootId(1))), Some(30));
+        assert_eq!(minutes_until_lost(&|beats, _, _| beats.record_clean_stop(brick, BootId(7))), Some(5));
+        assert_eq!(minutes_until_lost(&|_, map, _| stop_host(map)), Some(30));
+        let failed = minutes_until_lost(&|beats, map, _| {
+            stop_host(map);
+            beats.record_failure(brick, BrickReport { failed: Some("EIO".into()), ..BrickReport::default() });
+        });
+        assert_eq!(failed, Some(5));
+        let configured = minutes_until_lost(&|_, map, desired| {
+            stop_host(map);
+            desired.repair_after_ms = 60_000;
+        });
+        assert_eq!(configured, Some(1));
+        assert_eq!(minutes_until_lost(&|_, _, desired| _ = desired.maintenance.insert("h".into())), None);
     }
 
     #[test]

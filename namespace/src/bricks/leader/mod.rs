@@ -7,6 +7,7 @@ pub mod piggyback;
 pub mod quiesce;
 pub mod rejections;
 pub mod rollback;
+pub mod slow_disks;
 pub mod suspects;
 pub mod throttle;
 
@@ -23,6 +24,7 @@ use crate::bricks::leader::partitions::Partitions;
 use crate::bricks::leader::piggyback::PiggybackQueue;
 use crate::bricks::leader::rejections::Rejections;
 use crate::bricks::leader::rollback::SeenMaps;
+use crate::bricks::leader::slow_disks::SlowDisks;
 use crate::bricks::leader::suspects::Suspects;
 use crate::command::effects::Effects;
 use crate::config::Config;
@@ -38,6 +40,10 @@ pub struct State {
     pub(super) partitions: Mutex<Partitions>,
     /// The live bricks that were reported unreachable.
     pub(super) suspects: Mutex<Suspects>,
+    /// The bricks whose disks are slow.
+    pub(super) slow_disks: Mutex<SlowDisks>,
+    /// When the administrator has stopped a rebalance, unless one was started since.
+    pub(super) rebalance_stopped: Mutex<Option<Instant>>,
     /// Wakes the loop that probes suspects.
     pub(super) new_suspect: Notify,
     /// The requests that travel in heartbeat replies.
@@ -70,6 +76,8 @@ impl State {
             heartbeat_events: watch::Sender::new(0),
             partitions: Mutex::default(),
             suspects: Mutex::default(),
+            slow_disks: Mutex::default(),
+            rebalance_stopped: Mutex::default(),
             new_suspect: Notify::new(),
             piggyback: Mutex::default(),
             rejections: Mutex::default(),
@@ -111,6 +119,7 @@ impl State {
     pub(super) fn reset(&self, config: &Config, first_number: u64) {
         *lock(&self.partitions) = Partitions::default();
         *lock(&self.suspects) = Suspects::default();
+        *lock(&self.slow_disks) = SlowDisks::default();
         *lock(&self.piggyback) = PiggybackQueue::after(first_number);
         *lock(&self.rejections) = Rejections::default();
         // Another leader may have admitted a disk below the mark that it reported in this server's previous term.

@@ -2,4 +2,6 @@
 
 pub mod failure_detector;
 pub mod planner;
+mod rebalancing;
+pub mod slow_disks;
 pub mod suspects;

@@ -12,13 +12,13 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use tracing::{info, warn};
 use wire::id::BrickId;
 use wire::map::{ClusterMap, Pool};
-use wire::meta::DesiredState;
 use wire::version::Added;
 
 use crate::bricks::Bricks;
-use crate::bricks::chain::plan::{Facts, Plan, plan};
+use crate::bricks::chain::plan::{Facts, Space, plan};
 use crate::bricks::chain::tables::{self, Choice, Forms};
 use crate::bricks::leader::quiesce::{MAX_QUIESCE_TRUNCATIONS, Quiescer};
+use crate::bricks::loops::rebalancing::Trigger;
 use crate::bricks::replicated::membership::is_rejoining;
 use crate::command::bricks::{ChainStep, PoolOp, RebuildStep};
 use crate::command::{Op, Outcome};
@@ -32,6 +32,7 @@ pub async fn run(bricks: Arc<Bricks>, mut stop: Stop) {
     let mut ticks = interval(bricks.ctx.config.plan_every);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut quiescer = Quiescer::default();
+    let mut trigger = Trigger::new();
     loop {
         tokio::select! {
             () = stopped(&mut stop) => return,
@@ -42,7 +43,7 @@ pub async fn run(bricks: Arc<Bricks>, mut stop: Stop) {
             continue;
         }
         let in_grace = Instant::now() < grace_end;
-        let passed = pass(&bricks, in_grace, &mut quiescer).await;
+        let passed = pass(&bricks, in_grace, &mut quiescer, &mut trigger).await;
         // This follows the pass, so that the throttle waits for a brick that has just caught up until it has joined.
         match passed.and_then(|()| blocked_by_truncations(&bricks, in_grace, u64::MAX)) {
             Ok(blocked) => drop(bricks.leader.blocked_bricks.send_replace(blocked)),
@@ -54,7 +55,12 @@ pub async fn run(bricks: Arc<Bricks>, mut stop: Stop) {
 }
 
 /// Plans once and proposes the steps.
-async fn pass(bricks: &Bricks, in_grace: bool, quiescer: &mut Quiescer) -> Result<(), Error> {
+async fn pass(
+    bricks: &Bricks,
+    in_grace: bool,
+    quiescer: &mut Quiescer,
+    trigger: &mut Trigger,
+) -> Result<(), Error> {
     let is_due = quiescer.may_begin() && !bricks.leader.blocked_bricks.borrow().is_empty();
     let blocked = if is_due {
         blocked_by_truncations(bricks, in_grace, MAX_QUIESCE_TRUNCATIONS)?
@@ -71,7 +77,8 @@ async fn pass(bricks: &Bricks, in_grace: bool, quiescer: &mut Quiescer) -> Resul
     if in_grace {
         return Ok(());
     }
-    let planned = plan_with_known_sizes(&map, desired, &facts);
+    let planned = plan(&map, &desired, &facts);
+    trigger.check(bricks, &map, &desired, &facts).await;
     if !planned.rebuilds.is_empty() {
         propose_rebuilds(bricks, planned.rebuilds).await;
     }
@@ -113,12 +120,6 @@ async fn propose_rebuilds(bricks: &Bricks, steps: Vec<RebuildStep>) {
     }
 }
 
-/// Plans, but rebalances only after the heads of all chains have reported their sizes.
-fn plan_with_known_sizes(map: &ClusterMap, desired: DesiredState, facts: &Facts) -> Plan {
-    let known = map.chains.values().all(|c| c.head().is_none() || facts.sizes.contains_key(&c.id));
-    plan(map, &DesiredState { rebalancing: desired.rebalancing && known, ..desired }, facts)
-}
-
 /// The live bricks that only their pending truncations, at most `max_pending`, keep from rejoining or joining a chain.
 fn blocked_by_truncations(
     bricks: &Bricks,
@@ -135,7 +136,7 @@ fn blocked_by_truncations(
     if !blocked.is_empty() && !in_grace {
         let mut facts = bricks.facts(&map, &desired)?;
         facts.truncating.retain(|brick| !blocked.contains(brick));
-        steps = plan_with_known_sizes(&map, desired, &facts).steps;
+        steps = plan(&map, &desired, &facts).steps;
     }
     let joins = |one| steps.iter().any(|step| matches!(step, ChainStep::Join { brick, .. } if *brick == one));
     blocked.retain(|brick| is_rejoining(&map, *brick) || joins(*brick));
@@ -153,7 +154,12 @@ async fn update_layout(
     if map.bricks.values().any(|brick| (brick.alive || in_grace) && !facts.space.contains_key(&brick.id)) {
         return;
     }
-    let open = tables::open(map, pool, &facts.space);
+    // New files avoid a slow disk as they avoid a full one.
+    let mut space = facts.space.clone();
+    for brick in &facts.slow {
+        space.entry(*brick).and_modify(|space| *space = Space { free_bytes: 0, ..*space });
+    }
+    let open = tables::open(map, pool, &space);
     if tables::choose(map, &open, Forms::Both) == Choice::Stay {
         return;
     }
@@ -161,7 +167,7 @@ async fn update_layout(
         pool = pool.name,
         chains = open.len(),
         of = map.chains_in(pool.id).count(),
-        "changing the chains for new files because of free space or failures"
+        "changing the chains for new files because of free space, slow disks or failures"
     );
     if let Err(status) = bricks.ctx.propose(Op::SetLayoutChains(open)).await {
         warn!(%status, "could not change the chains for new files; retrying");

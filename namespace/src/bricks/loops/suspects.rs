@@ -75,7 +75,7 @@ async fn round(bricks: &Arc<Bricks>) -> bool {
         let mut steps = JoinSet::new();
         for (incarnation, _) in unreachable {
             let bricks = bricks.clone();
-            steps.spawn(async move { demote(&bricks, incarnation).await });
+            steps.spawn(async move { take_out(&bricks, incarnation, "is unreachable at its address").await });
         }
         while let Some(done) = steps.join_next().await {
             if let Err(error) = done {
@@ -107,12 +107,12 @@ async fn reaches_another(
     false
 }
 
-/// Takes an unreachable brick out of service (invariants 1 and 2).
-async fn demote(bricks: &Bricks, (brick, boot): Incarnation) {
+/// Takes a live brick out of service (invariants 1 and 2). `fault` completes a sentence about the brick.
+pub(super) async fn take_out(bricks: &Bricks, (brick, boot): Incarnation, fault: &str) {
     if bricks.ctx.map().chains.values().any(|chain| would_demote(chain, brick)) {
-        warn!(%brick, "a brick sends heartbeats but is unreachable at its address; other replicas take over its chains");
+        warn!(%brick, "a brick sends heartbeats but {fault}; other replicas take over its chains");
         if let Err(status) = bricks.ctx.propose(Op::DemoteBrick(brick)).await {
-            warn!(%brick, %status, "could not move the chains of an unreachable brick to other replicas; retrying");
+            warn!(%brick, %status, "could not move the chains of a brick to other replicas; retrying");
             return;
         }
     }
@@ -129,7 +129,7 @@ async fn demote(bricks: &Bricks, (brick, boot): Incarnation) {
         }
     }
     if !serves(&bricks.ctx.map(), brick) {
-        warn!(%brick, "a brick is unreachable at its address and is kept out until it is reachable");
+        warn!(%brick, "a brick {fault} and is kept out meanwhile");
         propose_dead(bricks, &[(brick, boot)]).await;
     }
 }

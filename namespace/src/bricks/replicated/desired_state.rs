@@ -10,7 +10,8 @@ use std::sync::Arc;
 
 use wire::id::{BootId, BrickId, ChainId, PoolId, StoreId};
 use wire::map::{BrickInfo, ClusterMap};
-use wire::meta::{BrickRejection, DesiredState, NewBrick, PoolRejection, SettingsChange};
+use wire::meta::{BrickRejection, DesiredState, NewBrick, Order, PoolRejection, SettingsChange};
+use wire::rate_limit::BackgroundRate;
 use wire::status::Status;
 use wire::version::Added;
 
@@ -101,19 +102,57 @@ pub fn drain(
     if !txn.map.bricks.contains_key(&brick) {
         return Ok(Some(BrickRejection::Unknown));
     }
+    drain_all(txn, &[brick], drain, force)
+}
+
+/// Starts or cancels the drains of all these bricks, or of none.
+fn drain_all(
+    txn: &mut Txn<'_>,
+    bricks: &[BrickId],
+    drain: bool,
+    force: bool,
+) -> TxnResult<Option<BrickRejection>> {
     let mut desired = load(txn)?;
     if drain {
-        desired.forced.extend(force.then_some(brick));
-        if let Some(rejection) = obstacle_to_drain(&txn.map, &desired, brick) {
+        desired.forced.extend(bricks.iter().filter(|_| force));
+        desired.draining.extend(bricks);
+        if let Some(rejection) = bricks.iter().find_map(|brick| obstacle_to_drain(&txn.map, &desired, *brick))
+        {
             return Ok(Some(rejection));
         }
-        desired.draining.insert(brick);
     } else {
-        desired.draining.remove(&brick);
-        desired.forced.remove(&brick);
+        desired.draining.retain(|brick| !bricks.contains(brick));
+        desired.forced.retain(|brick| !bricks.contains(brick));
     }
     store(txn, &desired)?;
     Ok(None)
+}
+
+/// Applies an order. An order for a host without bricks is rejected.
+pub fn order(txn: &mut Txn<'_>, order: &Order) -> TxnResult<Option<BrickRejection>> {
+    let bricks_on = |map: &ClusterMap, host: &str| -> Vec<BrickId> {
+        map.bricks.values().filter(|brick| brick.host == host).map(|brick| brick.id).collect()
+    };
+    match order {
+        Order::DrainHost { host, drain, force } => match bricks_on(&txn.map, host) {
+            bricks if bricks.is_empty() => Ok(Some(BrickRejection::Unknown)),
+            bricks => drain_all(txn, &bricks, *drain, *force),
+        },
+        Order::Maintenance { host, on } => {
+            let mut desired = load(txn)?;
+            let was_on = desired.maintenance.remove(host);
+            if !was_on && bricks_on(&txn.map, host).is_empty() {
+                return Ok(Some(BrickRejection::Unknown));
+            }
+            desired.maintenance.extend(on.then(|| host.clone()));
+            store(txn, &desired).map(|()| None)
+        }
+        Order::Background(BackgroundRate::Limited { bytes_per_second: 0 }) => Err(Status::Malformed.into()),
+        Order::Background(rate) => {
+            *txn.change_map().background = *rate;
+            Ok(None)
+        }
+    }
 }
 
 /// Why the other bricks could not hold the chains of this one.
@@ -193,6 +232,8 @@ pub fn configure(txn: &mut Txn<'_>, change: &SettingsChange) -> TxnResult<()> {
         desired.syncs_per_brick = syncs;
     }
     desired.repair_after_ms = change.repair_after_ms.unwrap_or(desired.repair_after_ms);
+    *desired.restart_after_ms = change.restart_after_ms.or(*desired.restart_after_ms);
+    *desired.manual_rebalancing = change.manual_rebalancing.unwrap_or(*desired.manual_rebalancing);
     store(txn, &desired)
 }
 

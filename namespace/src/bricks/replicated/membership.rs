@@ -13,7 +13,7 @@ use wire::version::Since;
 use crate::bricks::chain::tables::{self, Choice, Forms};
 use crate::bricks::chain::{self, NotSynced, Replaced, growth, pools};
 use crate::bricks::replicated::{desired_state, high_water, losses, truncations};
-use crate::command::bricks::{Incarnation, PartitionVerdict};
+use crate::command::bricks::{Incarnation, PartitionVerdict, PoolSize};
 use crate::store::{Read, keys};
 use crate::txn::{Txn, TxnResult, load};
 
@@ -60,6 +60,12 @@ pub fn grow(txn: &mut Txn<'_>) -> TxnResult<()> {
         make_chains(txn, pool, &due)?;
     }
     Ok(())
+}
+
+/// Creates the chains or groups that a pool lacks for this size.
+pub fn grow_to(txn: &mut Txn<'_>, size: PoolSize) -> TxnResult<()> {
+    let due = growth::up_to(&txn.map, &desired_state::load(txn)?, size);
+    make_chains(txn, size.pool, &due)
 }
 
 fn forms(txn: &Txn<'_>) -> TxnResult<Forms> {

@@ -15,6 +15,12 @@ impl Bricks {
         Ok(self.ctx.map_reply())
     }
 
+    /// Starts or stops a rebalance.
+    pub(crate) async fn rebalance(&self, on: bool) -> Result<ClusterReply, Status> {
+        *lock(&self.leader.rebalance_stopped) = (!on).then(tokio::time::Instant::now);
+        self.ctx.propose_admin(Op::Rebalance { on }).await
+    }
+
     /// Records evidence of lost data. A client's report changes nothing while a loss is known.
     pub(crate) async fn report_loss(&self, report: wire::meta::LossReport) -> Result<ClusterReply, Status> {
         if let wire::meta::LossReport::Read(file) = report {

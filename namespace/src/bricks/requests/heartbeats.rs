@@ -84,6 +84,7 @@ impl Bricks {
 
     /// Handles the clean shutdown of a brick.
     pub(crate) async fn brick_stopping(&self, brick: BrickId, boot: BootId) -> Result<ClusterReply, Status> {
+        lock(&self.leader.heartbeats).record_clean_stop(brick, boot);
         self.store_high_water().await;
         self.ctx.propose(Op::BrickDead { brick, boot }).await?;
         tracing::info!(%brick, "a brick has shut down");

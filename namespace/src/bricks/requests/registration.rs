@@ -85,6 +85,9 @@ impl Bricks {
                 return Err(Status::Busy);
             }
         }
+        if lock(&self.leader.slow_disks).evicted().contains(&(id, boot)) {
+            return Err(Status::Busy);
+        }
         if !self.reaches(id, &brick.endpoint).await {
             return Err(Status::Unreached);
         }

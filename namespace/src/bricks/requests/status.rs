@@ -5,10 +5,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 use wire::id::{BrickId, Ino};
 use wire::meta::{ClusterStatus, SessionStatus};
-use wire::version::POOLS;
+use wire::version::{DISK_HEALTH, POOLS};
 
 use crate::bricks::chain::absence::repair_obstacles;
-use crate::bricks::chain::plan::plan;
+use crate::bricks::chain::plan::{stuck, too_full_to_repair};
 use crate::bricks::{Bricks, free_space};
 use crate::error::Error;
 use crate::store::records::Counters;
@@ -24,7 +24,9 @@ impl Bricks {
     ) -> Result<ClusterStatus, Error> {
         let ((map, desired), now) = (self.map_and_desired_state()?, Instant::now());
         let facts = self.facts(&map, &desired)?;
-        let stuck = plan(&map, &desired, &facts).stuck;
+        let stuck = stuck(&map, &desired, &facts);
+        let knows_health = map.version() >= DISK_HEALTH;
+        let too_full = if knows_health { too_full_to_repair(&map, &desired, &facts) } else { Vec::new() };
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let heartbeats = lock(&self.leader.heartbeats);
         let partitions = lock(&self.leader.partitions).pairs(now);
@@ -42,6 +44,9 @@ impl Bricks {
             jobs: Default::default(),
             pools: pools.into(),
             loss: crate::bricks::replicated::losses::read(&*self.ctx.db)?.into(),
+            slow_disks: self.slow_disks().into(),
+            restarting: if knows_health { heartbeats.restarting(&map).into() } else { Default::default() },
+            too_full_to_repair: too_full.into(),
             map: map.as_ref().clone(),
             bricks: reports,
             desired,

@@ -264,6 +264,7 @@ pub fn recreate_dir(txn: &mut Txn<'_>, lost: &LostDir, repairs: &mut Repairs) ->
         layered: false.into(),
         is_volume: txn.get(&keys::volume(ino))?.is_some().into(),
         data: Default::default(),
+        known_holes: Default::default(),
         epochs: Default::default(),
         overwrites: Default::default(),
         parent: parent.unwrap_or(Ino::ROOT),

@@ -24,7 +24,7 @@ use crate::txn::{TxnError, TxnResult};
 
 /// An upper bound of the encoded size of a layer, and of a file without its path and its layers.
 const LAYER_BYTES: usize = 100;
-const FILE_BYTES: usize = 400;
+const FILE_BYTES: usize = 620;
 /// A longer path is left out, so that the reply fits into a message.
 const MAX_PATH_BYTES: usize = 128 << 10;
 /// The [`FileVersion::snapshot`] of a live file.
@@ -173,6 +173,7 @@ fn version(
         size: inode.size,
         truncations: 0,
         data,
+        known_holes: inode.known_holes.0.clone(),
         layers,
     })
 }

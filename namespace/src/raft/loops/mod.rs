@@ -1,3 +1,4 @@
-//! Background work that runs on every server, and not only on the leader.
+//! Background work that concerns the namespace servers themselves.
 
+pub mod disks;
 pub mod removal;

@@ -64,7 +64,7 @@ fn lacks(listed: &[ServerInfo], own: ServerId) -> bool {
 }
 
 /// The list of servers according to each of `asked` that replies.
-async fn server_lists(net: &Net, asked: &[Endpoint]) -> Vec<(Endpoint, Vec<ServerInfo>)> {
+pub(super) async fn server_lists(net: &Net, asked: &[Endpoint]) -> Vec<(Endpoint, Vec<ServerInfo>)> {
     let mut calls = JoinSet::new();
     let mut once = BTreeSet::new();
     for by in asked.iter().copied().filter(|by| once.insert(by.to_string())) {

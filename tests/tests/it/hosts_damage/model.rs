@@ -284,7 +284,7 @@ fn failed_pieces(path: &Path, content: &Content) -> Result<BTreeSet<usize>> {
         match file.read_exact_at(&mut buffer[..len], (number * PIECE) as u64) {
             Ok(()) => ensure!(buffer[..len] == *expected, "piece {number} has wrong bytes"),
             Err(error) if is_io_error(&error) && !content.is_known_hole(number) => {
-                drop(failed.insert(number))
+                failed.insert(number);
             }
             Err(error) => return Err(error).with_context(|| format!("cannot read piece {number}")),
         }

@@ -165,7 +165,7 @@ impl Cluster {
         let mut config = namespace::Config::new(self.dir("server", server)?, endpoint);
         config.authority = Some(self.authority.clone());
         // A server that was away gets a snapshot.
-        let timing = Timing { snapshot_every: 50, keep_entries: 5, ..Timing::default() };
+        let timing = Timing { snapshot_every: 50, keep_entries: 5, lag_entries: 20, ..Timing::default() };
         let identity = ServerConfig::new(server_address(server), endpoint, server == 0);
         config.server = Some(ServerConfig { timing, ..identity });
         self.servers[server] = Some(Process { running: namespace::start(config, net.clone()).await?, net });

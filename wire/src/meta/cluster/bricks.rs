@@ -168,7 +168,8 @@ impl DesiredState {
     /// How long a brick that is expected back may be dead before its chains get other replicas, in milliseconds. An
     /// administrator who has changed only [`DesiredState::repair_after_ms`] has set both times.
     pub fn restart_wait_ms(&self) -> u64 {
-        let implied = if self.repair_after_ms == REPAIR_AFTER_MS { RESTART_WAIT_MS } else { self.repair_after_ms };
+        let implied =
+            if self.repair_after_ms == REPAIR_AFTER_MS { RESTART_WAIT_MS } else { self.repair_after_ms };
         self.restart_after_ms.unwrap_or(implied)
     }
 }

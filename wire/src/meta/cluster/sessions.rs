@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{BootId, SessionId};
 use crate::map::ClusterMap;
-use crate::meta::{ClockReading, DiskSpace, ServerInfo};
+use crate::meta::{ClockReading, ServerInfo};
 
 /// The mount point in the session of a brick server's worker. No path equals it.
 pub const WORKER_MOUNT: &str = "(worker)";
@@ -81,11 +81,4 @@ pub struct RenewalNews {
     pub clock: ClockReading,
     /// The namespace servers.
     pub servers: Vec<ServerInfo>,
-}
-
-impl RenewalNews {
-    /// Whether a namespace server is short of disk space. Clients then store small files on bricks.
-    pub fn avoids_inline_data(&self) -> bool {
-        DiskSpace::of_voters(&self.servers) != DiskSpace::Ample
-    }
 }

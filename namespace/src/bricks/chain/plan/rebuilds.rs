@@ -98,11 +98,10 @@ impl Planner<'_> {
             return false;
         }
         let candidates = self.map.bricks.keys().copied().filter(|brick| self.can_hold(*brick, old));
-        let lightest =
-            |a: &BrickId, b: &BrickId| self.cost(*a, old.id).cmp(&self.cost(*b, old.id)).then(a.cmp(b));
         let place = self.places.get(&old.id).copied();
         let survived = |brick: &BrickId| hosts::survived_with(self.map, place?, *brick, hosts::holder);
-        let best = candidates.min_by(|a, b| survived(b).cmp(&survived(a)).then_with(|| lightest(a, b)));
+        let best = candidates
+            .min_by(|a, b| survived(b).cmp(&survived(a)).then_with(|| self.by_preference(old.id, *a, *b)));
         let Some(brick) = best else { return false };
         *self.load.entry(brick).or_default() += self.share_of(old.id);
         self.reserve(brick, self.size_of(old));
