@@ -217,6 +217,7 @@ async fn prepare(options: &Options, scanned: Scan) -> Result<Prepared> {
     }
     Ok(Prepared {
         copy_rate: options.copy_rate,
+        scrub_rate: options.scrub_rate,
         worker_wanted: Arc::default(),
         remote_reader: fs_client::LayerReader::shared(net.clone(), credential.namespaces().to_vec()),
         net,

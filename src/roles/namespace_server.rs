@@ -306,7 +306,11 @@ async fn serve(
     let exporter = Exporter::bind(&metrics).await?;
     let net = Net::new(&credential, MemoryHub::new(), NetConfig::default())?;
     renewal::follow(net.clone(), vec![dir.join("server.cred")])?;
+    dirs::reserve::release(dir)?;
     let running = namespace::start(config, net.clone()).await.map_err(open_error)?;
+    if let Err(error) = dirs::reserve::fill(dir) {
+        tracing::warn!("{}", errors::one_line(&error));
+    }
     let cluster = credential.identity().cluster;
     let work = async {
         if !identity.counted {
@@ -320,6 +324,7 @@ async fn serve(
         tokio::select! {
             never = ready => never,
             () = running.removed() => Ok(End::Removed),
+            why = running.failure() => Err(anyhow!("the namespace's log has stopped: {why}")),
         }
     };
     let outcome: Result<End> = tokio::select! {

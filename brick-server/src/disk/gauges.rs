@@ -59,7 +59,8 @@ impl Gauges {
     /// Takes the first measurement. Blocks on the disk.
     pub fn new(disk: Arc<Disk>) -> Gauges {
         let reading = Reading { usage: disk.store.usage(), ..Reading::default() };
-        let state = State { reading, sampled: disk.store.service_time(), progress: 0, progressed: Instant::now() };
+        let state =
+            State { reading, sampled: disk.store.service_time(), progress: 0, progressed: Instant::now() };
         Gauges { disk, state: Mutex::new(state), is_measuring: AtomicBool::new(false) }
     }
 

@@ -112,7 +112,8 @@ async fn round_step(repair: &Repair, after: Option<ChunkKey>) -> Result<Option<C
     repair.disk.run(move |store| store.rewrite_paths(PathRewrite::Add(&names))).await?;
     // The other chunks of the last file have the same path.
     let next = page.last().filter(|_| !end).map(|(key, _)| ChunkKey { index: u64::MAX, ..*key });
-    if let Err(error) = repair.disk.in_directory(move |dir| positions::write(dir, &HintsPosition(next))).await {
+    if let Err(error) = repair.disk.in_directory(move |dir| positions::write(dir, &HintsPosition(next))).await
+    {
         tracing::debug!(brick = %repair.cluster.id, %error, "could not save the position of the round of paths");
     }
     if next.is_none() {

@@ -83,7 +83,8 @@ pub fn age_if_late(repair: &Repair) -> Duration {
 /// Runs until `stop`.
 pub async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
     let period = repair.scrub_period;
-    let found = repair.disk.in_directory(|dir| Ok(positions::read::<ScrubPosition>(dir))).await.unwrap_or_default();
+    let found =
+        repair.disk.in_directory(|dir| Ok(positions::read::<ScrubPosition>(dir))).await.unwrap_or_default();
     // The clock may have been set back, or the period shortened.
     let left =
         |found: ScrubPosition| Duration::from_millis(found.due_ms.saturating_sub(ms_in(Duration::ZERO)));

@@ -79,7 +79,8 @@ async fn round_of_paths_resumes_after_a_restart() {
     }
     cluster.down(1).await;
     cluster.down(0).await;
-    let stepwise = Config { names_pause: Duration::from_secs(1), names_period: Duration::ZERO, ..cluster.config(0) };
+    let stepwise =
+        Config { names_pause: Duration::from_secs(1), names_period: Duration::ZERO, ..cluster.config(0) };
     cluster.up_with(0, stepwise).await;
     until("the round has begun", || async { cluster.dir_of(0).join("hints.at").exists() }).await;
     cluster.down(0).await;

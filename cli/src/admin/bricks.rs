@@ -1,12 +1,15 @@
-//! `brickyard brick list|drain|remove|take-back|rebalance|scrub|settings|set-class`. The namespace decides which replicas move.
-//! These commands send the requests and show the progress.
+//! The subcommands of `brickyard brick` for a running cluster. The namespace decides which replicas move. These commands
+//! send the requests and show the progress.
+
+pub mod background;
+mod hosts;
 
 use std::collections::BTreeSet;
 use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use files::units;
 use serde_json::json;
@@ -15,7 +18,8 @@ use wire::brick::{BrickReply, BrickRequest, ScrubReport};
 use wire::id::{BrickId, ChainId};
 use wire::map::ClusterMap;
 use wire::meta::{
-    BrickRejection, ClusterReply, ClusterRequest, ClusterStatus, PoolChange, RepairObstacle, SettingsChange,
+    BrickRejection, ClusterReply, ClusterRequest, ClusterStatus, Order, PoolChange, RepairObstacle,
+    SettingsChange,
 };
 
 use crate::admin::pools::{self, DiskClass};
@@ -44,8 +48,14 @@ pub enum Command {
     Files(placement::FilesOptions),
     /// Show the bricks that have a file's data
     Locate(placement::LocateOptions),
-    /// Move all data off a brick, so that it can be removed
+    /// Move all data off a brick or a host, so that it can be removed
     Drain(DrainOptions),
+    /// Say whether a host may stop now; exits with 1 if data or the namespace would become unavailable
+    CanStop(hosts::CanStopOptions),
+    /// Put a host into maintenance: its bricks are not replaced while they are down
+    Maintenance(hosts::MaintenanceOptions),
+    /// Pause, limit or resume all background work, or show its limit
+    Background(background::Options),
     /// Remove a drained or permanently lost brick from the cluster
     Remove(RemoveOptions),
     /// Admit a brick whose disk was rolled back, and resync it
@@ -77,8 +87,11 @@ pub struct SetClassOptions {
 #[derive(Debug, Clone, Args)]
 pub struct DrainOptions {
     /// The brick's number
-    #[arg(value_name = "BRICK", allow_negative_numbers = true)]
-    pub brick: u32,
+    #[arg(value_name = "BRICK", allow_negative_numbers = true, required_unless_present = "host")]
+    pub brick: Option<u32>,
+    /// Drain all bricks of this host
+    #[arg(long, value_name = "NAME", conflicts_with = "brick")]
+    pub host: Option<String>,
     /// Cancel the drain
     #[arg(long)]
     pub undo: bool,
@@ -122,7 +135,7 @@ pub struct TakeBackOptions {
 /// Options of `brickyard brick rebalance`.
 #[derive(Debug, Clone, Args)]
 pub struct RebalanceOptions {
-    /// Stop rebalancing; running copies finish
+    /// Stop rebalancing, which then does not begin by itself for a day; running copies finish
     #[arg(long)]
     pub stop: bool,
     /// Show the progress until every brick has its share
@@ -151,6 +164,12 @@ pub struct SettingsOptions {
     /// Replace the replicas of a brick that has been dead for this long, such as 90s, 5m, 2h or 1d; at least 3s
     #[arg(long, value_name = "TIME", value_parser = repair_after)]
     pub repair_after: Option<Duration>,
+    /// The same for a brick that has stopped cleanly or with its whole host [default: 30m, or a changed --repair-after]
+    #[arg(long, value_name = "TIME", value_parser = repair_after)]
+    pub restart_after: Option<Duration>,
+    /// Whether data spreads by itself when the bricks are uneven
+    #[arg(long, value_name = "on|off", value_parser = clap::builder::BoolishValueParser::new(), hide_possible_values = true)]
+    pub auto_rebalance: Option<bool>,
     /// The most resyncs in which one brick takes part at a time
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
     pub copies_at_a_time: Option<u32>,
@@ -182,6 +201,9 @@ pub fn run(command: Command) -> Result<ExitCode> {
             Command::Files(options) => placement::files(&options).await,
             Command::Locate(options) => placement::locate(&options).await,
             Command::Drain(options) => drain(&options).await,
+            Command::CanStop(options) => hosts::can_stop(&options).await,
+            Command::Maintenance(options) => hosts::maintenance(&options).await,
+            Command::Background(options) => background::run(&options).await,
             Command::Remove(options) => remove(&options).await,
             Command::TakeBack(options) => take_back(&options).await,
             Command::Rebalance(options) => rebalance(&options).await,
@@ -229,7 +251,9 @@ async fn take_back(options: &TakeBackOptions) -> Result<ExitCode> {
 
 async fn drain(options: &DrainOptions) -> Result<ExitCode> {
     let admin = Admin::of(&options.cluster)?;
-    let brick = BrickId(options.brick);
+    let Some(brick) = options.brick.map(BrickId) else {
+        return hosts::drain(&admin, options.host.as_deref().unwrap_or_default(), options).await;
+    };
     // Below that version, every drain is a forced one.
     let force = options.force && admin.map().await?.version() >= wire::version::KEPT_HOSTS;
     send(&admin, brick, ClusterRequest::DrainBrick { brick, drain: !options.undo, force: force.into() })
@@ -434,6 +458,7 @@ async fn scrub(options: &ScrubOptions) -> Result<ExitCode> {
     let admin = Admin::of(&options.cluster)?;
     let map = admin.map().await?;
     let bricks = to_scrub(&map, &options.bricks)?;
+    background::require_running(&map)?;
     let mut rounds = Vec::with_capacity(bricks.len());
     for brick in &bricks {
         rounds.push(scrubbed(&admin, &map, *brick, true).await?.rounds);
@@ -545,7 +570,12 @@ async fn settings(options: &SettingsOptions) -> Result<ExitCode> {
     let change = SettingsChange {
         repair_after_ms: options.repair_after.map(|t| t.as_secs() * 1000),
         syncs_per_brick: options.copies_at_a_time,
+        restart_after_ms: options.restart_after.map(|t| t.as_secs() * 1000).into(),
+        manual_rebalancing: options.auto_rebalance.map(|on| !on).into(),
     };
+    if options.restart_after.is_some() || options.auto_rebalance.is_some() {
+        require_orders(&admin.map().await?)?;
+    }
     if change != SettingsChange::default() {
         match admin.cluster(ClusterRequest::Configure(change)).await? {
             ClusterReply::Done => {}
@@ -554,13 +584,35 @@ async fn settings(options: &SettingsOptions) -> Result<ExitCode> {
     }
     let wishes = admin.status().await?.desired;
     let text = format!(
-        "repair after {} s, {} copies at a time on a brick",
+        "repair after {} s, {} copies at a time on a brick\nafter a clean stop or with the whole host: {} s; automatic \
+         rebalancing is {}",
         wishes.repair_after_ms / 1000,
-        wishes.syncs_per_brick
+        wishes.syncs_per_brick,
+        wishes.restart_wait_ms() / 1000,
+        if *wishes.manual_rebalancing { "off" } else { "on" }
     );
-    let value =
-        json!({ "repair_after_ms": wishes.repair_after_ms, "copies_at_a_time": wishes.syncs_per_brick });
+    let value = json!({
+        "repair_after_ms": wishes.repair_after_ms,
+        "copies_at_a_time": wishes.syncs_per_brick,
+        "restart_after_ms": wishes.restart_wait_ms(),
+        "auto_rebalance": !*wishes.manual_rebalancing,
+    });
     print_result(&options.cluster, value, &text)
+}
+
+fn require_orders(map: &ClusterMap) -> Result<()> {
+    ensure!(map.version() >= wire::version::ORDERS, "this command needs `brickyard upgrade finalize`");
+    Ok(())
+}
+
+/// Sends an order. Returns why it was rejected, if it was.
+async fn order(admin: &Admin, order: Order) -> Result<Option<BrickRejection>> {
+    require_orders(&admin.map().await?)?;
+    match admin.cluster(ClusterRequest::Order(wire::version::Added(order))).await? {
+        ClusterReply::Done => Ok(None),
+        ClusterReply::Rejected(why) => Ok(Some(why)),
+        other => bail!("unexpected reply from the namespace: {other:?}"),
+    }
 }
 
 pub(super) fn print_result(
@@ -665,6 +717,7 @@ async fn watch(
             Ok(status) => {
                 answered = Instant::now();
                 let Some(left) = left(&status).inspect_err(|_| wipe())? else { break };
+                background::require_running(&status.map).inspect_err(|_| wipe())?;
                 most = most.max(left.steps);
                 if bar {
                     write!(out, "\r\x1b[K{}", progress_line(&left, most, begun.elapsed(), &status))?;

@@ -87,7 +87,7 @@ pub struct RecoverOptions {
 /// Options of `brickyard namespace journal`.
 #[derive(Debug, Clone, Args)]
 pub struct JournalOptions {
-    /// Number of entries to keep [in a new cluster: 1048576]
+    /// Number of entries to keep [in a new cluster: 1048576, which grows to a quarter of the inodes]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(256..=1 << 32))]
     pub entries: Option<u64>,
     /// Maximum age of an entry, such as 12h [in a new cluster: 720h, 30 days]

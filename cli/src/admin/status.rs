@@ -1,5 +1,6 @@
 //! `brickyard status`: pools, bricks, chains and mounts, as text or JSON.
 
+mod disks;
 pub mod health;
 mod note;
 pub(crate) mod observed;
@@ -198,6 +199,8 @@ pub fn bricks_as_json(status: &ClusterStatus) -> Value {
             "free_bytes": report.free_bytes,
             "disk_bytes": report.disk_bytes,
             "disk_silent_ms": report.disk_stall_ms,
+            "disk_service_time_us": *report.service_time_us,
+            "slow": status.slow_disks.iter().any(|disk| disk.brick == brick.id),
             "chunks": report.chunks,
             "corrupt_blocks": report.corrupt_blocks,
             "repaired_blocks": report.repaired_blocks,
@@ -291,6 +294,8 @@ fn as_json(status: &ClusterStatus) -> Value {
         })),
         "rebalancing": status.desired.rebalancing,
         "repair_after_ms": status.desired.repair_after_ms,
+        "maintenance": *status.desired.maintenance,
+        "background": super::bricks::background::as_json(*map.background),
         "apart": apart,
         "copies_under_way": map.chains.values().map(|c| c.syncing().count()).sum::<usize>(),
         "pools": pools::as_json(status),
@@ -353,6 +358,12 @@ fn as_text(status: &ClusterStatus) -> String {
     for note in quorum::notes(&status.servers) {
         text.push_str(&format!("\n{note}\n"));
     }
+    for finding in disks::of_cluster(status) {
+        text.push_str(&format!("\n{}\n", finding.message));
+    }
+    if let wire::rate_limit::BackgroundRate::Limited { .. } = *map.background {
+        text.push_str(&format!("\n{}\n", super::bricks::background::as_text(*map.background)));
+    }
     for skew in status.skewed_clocks.iter() {
         text.push_str(&format!("\n{}: check its time synchronisation\n", skew_as_text(skew)));
     }
@@ -389,7 +400,7 @@ pub(crate) mod tests {
 
     use wire::id::{ChainEpoch, ClusterId};
     use wire::map::{ClusterMap, Replica};
-    use wire::meta::{DesiredState, Downtime, ServerInfo};
+    use wire::meta::{DesiredState, Downtime, ServerInfo, SlowDisk};
     use wire::net::Endpoint;
 
     use super::*;
@@ -403,6 +414,9 @@ pub(crate) mod tests {
             pools: Default::default(),
             jobs: Default::default(),
             loss: Default::default(),
+            slow_disks: Default::default(),
+            restarting: Default::default(),
+            too_full_to_repair: Default::default(),
             rollback: None,
             lost_inodes: Vec::new(),
             awaiting_heartbeat: BTreeSet::new(),
@@ -466,7 +480,9 @@ pub(crate) mod tests {
             leads: false,
             last_log_index: None,
             down: Some(Downtime { ms: 5000, at_least: false }),
+            disk: None.into(),
         };
+        let slow = SlowDisk { brick: BrickId(0), service_time_us: 1, usual_time_us: 1, is_evicted: false };
         let behind = Rollback {
             newest: MapEpoch(9),
             by: BrickId(0),
@@ -482,6 +498,7 @@ pub(crate) mod tests {
             ClusterStatus { servers: vec![away; 2], ..whole() },
             ClusterStatus { loss: wire::meta::Loss { events: 1, checked: 0, files: 0 }.into(), ..whole() },
             crowded,
+            ClusterStatus { slow_disks: vec![slow].into(), ..whole() },
             ClusterStatus { rollback: Some(behind), ..whole() },
             ClusterStatus { damage: Some("a table is corrupt".to_owned()), ..whole() },
         ];

@@ -178,16 +178,32 @@ pub fn lag(members: &[ServerInfo], member: &ServerInfo) -> Option<u64> {
         .filter(|lag| member.votes && *lag >= FAR_BEHIND)
 }
 
-/// The number of servers that are down or far behind, according to the leader.
+/// For how long a server's disk has hung, if it does.
+pub fn hung_ms(member: &ServerInfo) -> Option<u64> {
+    member.disk.map(|disk| disk.hung_ms).filter(|ms| *ms > 0)
+}
+
+/// The number of servers that are down, hung or far behind, according to the leader.
 pub fn unhealthy(members: &[ServerInfo]) -> usize {
-    members.iter().filter(|member| member.down.is_some() || lag(members, member).is_some()).count()
+    members.iter().filter(|member| is_unhealthy(members, member)).count()
+}
+
+/// Whether a server is down, hung or far behind.
+pub fn is_unhealthy(members: &[ServerInfo], member: &ServerInfo) -> bool {
+    member.down.is_some() || hung_ms(member).is_some() || lag(members, member).is_some()
 }
 
 /// The problems of the servers according to the leader, with advice.
 pub fn notes(members: &[ServerInfo]) -> Vec<String> {
     let mut notes = Vec::new();
     for member in members {
-        if let Some(away) = member.down {
+        if let Some(ms) = hung_ms(member) {
+            notes.push(format!(
+                "the disk of {} has not answered for {}: check it and its cable; the server does not lead meanwhile",
+                named(member),
+                units::duration(ms / 1000)
+            ));
+        } else if let Some(away) = member.down {
             notes.push(format!(
                 "{} is down for {}: start it again, with its directory, or check the network; if it is lost for good, \
                  run `brickyard namespace remove {:016x}`, then add another server",
@@ -230,6 +246,12 @@ fn one_as_json(member: &ServerInfo, answers: bool) -> Value {
         "answers": answers,
         "away_ms": member.down.map(|away| away.ms),
         "has": member.last_log_index,
+        "disk": member.disk.map(|disk| json!({
+            "total_bytes": disk.total_bytes,
+            "free_bytes": disk.free_bytes,
+            "state_bytes": disk.state_bytes,
+            "hung_ms": disk.hung_ms,
+        })),
     })
 }
 
@@ -245,6 +267,7 @@ mod tests {
             leads,
             last_log_index: Some(has),
             down: None,
+            disk: None.into(),
         }
     }
 

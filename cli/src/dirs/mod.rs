@@ -7,7 +7,7 @@
 
 pub mod brick_dir;
 pub mod namespace_dir;
-mod reserve;
+pub mod reserve;
 pub mod up_dir;
 
 use std::fs::{self, DirBuilder, File, Metadata, OpenOptions};

@@ -9,6 +9,7 @@ use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use anyhow::Context;
 use rustix::fs::{FallocateFlags, fallocate};
 use store::disk::file::space_at;
 use store::disk::{Space, is_full};
@@ -24,6 +25,30 @@ const TINY_PART: u64 = 16;
 /// The reserve is filled only if this multiple of its missing bytes is free.
 const FREE_FACTOR: u64 = 4;
 
+/// Releases the reserve in a directory if its disk is full.
+///
+/// # Errors
+/// The free space cannot be read, or the file cannot be removed.
+pub fn release(dir: &Path) -> anyhow::Result<()> {
+    let released = space_at(dir).and_then(|space| Reserve::in_dir(dir).release_in(space));
+    if released.with_context(|| format!("cannot release the reserved space in {}", dir.display()))? {
+        tracing::warn!(
+            dir = %dir.display(),
+            "the disk is full: this start uses the reserved space. Free some space, in the filesystem or beside it"
+        );
+    }
+    Ok(())
+}
+
+/// Fills the reserve in a directory if enough space is free. Returns whether it is complete.
+///
+/// # Errors
+/// The file cannot be written, although there is space.
+pub fn fill(dir: &Path) -> anyhow::Result<bool> {
+    let filled = space_at(dir).and_then(|space| Reserve::in_dir(dir).fill_in(space));
+    filled.with_context(|| format!("cannot reserve space in {}", dir.display()))
+}
+
 /// The size of the reserve on a disk.
 fn bytes_on(space: Space) -> u64 {
     (space.total_bytes / 100).clamp(MIN_BYTES, MAX_BYTES).min(space.total_bytes / TINY_PART)
@@ -31,25 +56,17 @@ fn bytes_on(space: Space) -> u64 {
 
 /// The reserve in one directory.
 #[derive(Debug)]
-pub struct Reserve {
+struct Reserve {
     dir: PathBuf,
 }
 
 impl Reserve {
-    pub fn in_dir(dir: &Path) -> Reserve {
+    fn in_dir(dir: &Path) -> Reserve {
         Reserve { dir: dir.to_owned() }
     }
 
     fn file(&self) -> PathBuf {
         self.dir.join(RESERVE_FILE)
-    }
-
-    /// Releases the reserve if the disk is full. Returns whether it did.
-    ///
-    /// # Errors
-    /// The free space cannot be read, or the file cannot be removed.
-    pub fn release_if_full(&self) -> io::Result<bool> {
-        self.release_in(space_at(&self.dir)?)
     }
 
     fn release_in(&self, space: Space) -> io::Result<bool> {
@@ -73,14 +90,6 @@ impl Reserve {
                 format!("a directory has the name of the reserve file: move {} away", path.display()),
             )
         })
-    }
-
-    /// Fills the reserve if enough space is free. Returns whether it is complete.
-    ///
-    /// # Errors
-    /// The file cannot be written, although there is space.
-    pub fn fill(&self) -> io::Result<bool> {
-        self.fill_in(space_at(&self.dir)?)
     }
 
     fn fill_in(&self, space: Space) -> io::Result<bool> {

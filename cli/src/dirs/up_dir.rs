@@ -28,7 +28,7 @@ use anyhow::{Context, Result, anyhow, bail};
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
-use super::reserve::Reserve;
+use super::reserve;
 use crate::dirs::{self, Kind};
 use crate::term::show::counted;
 
@@ -123,7 +123,7 @@ impl UpDir {
             );
         }
         let lock = dirs::lock(&dir.join("lock"))?;
-        release_reserve(dir)?;
+        reserve::release(dir)?;
         let identity = match read_identity(&cluster_file)? {
             Some(identity) => {
                 compare(&identity, size, dir)?;
@@ -178,9 +178,7 @@ impl UpDir {
     /// # Errors
     /// The reservation fails for another reason.
     pub fn reserve_space(&self) -> Result<bool> {
-        Reserve::in_dir(&self.dir)
-            .fill()
-            .with_context(|| format!("cannot reserve space in {}", self.dir.display()))
+        reserve::fill(&self.dir)
     }
 
     /// Publishes the addresses of the running cluster.
@@ -253,19 +251,6 @@ pub fn cluster_of(dir: &Path) -> Result<Option<String>> {
 /// The lock is held. The message has the holder's PID.
 pub fn ensure_unlocked(dir: &Path) -> Result<()> {
     dirs::ensure_unlocked(&dir.join("lock"))
-}
-
-fn release_reserve(dir: &Path) -> Result<()> {
-    let released = Reserve::in_dir(dir)
-        .release_if_full()
-        .with_context(|| format!("cannot release the reserved space in {}", dir.display()))?;
-    if released {
-        tracing::warn!(
-            dir = %dir.display(),
-            "the disk is full: this start uses the reserved space. Free some space, in the filesystem or beside it"
-        );
-    }
-    Ok(())
 }
 
 fn read_identity(path: &Path) -> Result<Option<Identity>> {

@@ -32,6 +32,9 @@ pub struct Options {
     /// [default: 64M]
     #[arg(long, value_name = "SIZE", env = "BRICKYARD_COPY_RATE", value_parser = copy_rate)]
     pub copy_rate: Option<u64>,
+    /// Rate limit per second for each brick's scrub, which should read the disk once a week [default: 50M]
+    #[arg(long, value_name = "SIZE", env = "BRICKYARD_SCRUB_RATE", value_parser = copy_rate)]
+    pub scrub_rate: Option<u64>,
     /// The address for metrics.
     #[command(flatten)]
     pub metrics: MetricsOptions,
@@ -81,7 +84,7 @@ pub struct Bricks {
 
 fn copy_rate(text: &str) -> Result<u64, String> {
     match units::parse_size(text)? {
-        ..SLOWEST_COPIES => Err(format!("{text} per second is too slow to copy a disk: give 1M or more")),
+        ..SLOWEST_COPIES => Err(format!("{text} per second is too slow for a whole disk: give 1M or more")),
         rate => Ok(rate),
     }
 }

@@ -178,6 +178,7 @@ fn storage(data: &Data, rules: &Rules) -> Report {
             if problem.kind == Kind::RebuildFailed { Severity::Critical } else { Severity::Warning };
         report.find(problem.kind, &problem.subject, severity, problem.message.clone());
     }
+    report.findings.extend(data.disk_findings.iter().cloned());
     if short > unserved {
         let message = match short.saturating_sub(data.chains_on_one_machine) {
             0 => format!("{short} of {all} chains have all their copies on one machine"),

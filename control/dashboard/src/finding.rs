@@ -67,6 +67,11 @@ pub enum Kind {
     PoolSpaceLow,
     JobsStalled,
     RebuildFailed,
+    BrickSlow,
+    ScrubLate,
+    RepairSpaceLow,
+    NamespaceSpaceLow,
+    BackgroundPaused,
 }
 
 /// One problem.
@@ -134,6 +139,11 @@ impl Kind {
             | K::PoolAtRisk
             | K::PoolSpaceLow
             | K::JobsStalled
+            | K::BrickSlow
+            | K::ScrubLate
+            | K::RepairSpaceLow
+            | K::NamespaceSpaceLow
+            | K::BackgroundPaused
             | K::RebuildFailed => Area::Storage,
             K::MountDown
             | K::MasterDown

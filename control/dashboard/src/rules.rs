@@ -219,10 +219,11 @@ impl Rules {
             // A failover ends within this time.
             Kind::MasterDown | Kind::ServiceDown | Kind::MountDown | Kind::VmFailed => 30,
             Kind::Metric | Kind::SpaceLow | Kind::PoolSpaceLow | Kind::Configuration | Kind::ClockSkew => 60,
+            Kind::RepairSpaceLow => 60,
             // Mounts come and go.
             Kind::MergesStalled | Kind::JobsStalled => 600,
             // A resync after a brick's return takes its time.
-            Kind::ReplicasMissing => 3600,
+            Kind::ReplicasMissing | Kind::BackgroundPaused => 3600,
             _ => 10,
         };
         self.rule.get(&kind).and_then(|rule| rule.after).map_or(default, |after| after.as_secs())

@@ -1,6 +1,6 @@
 //! The state of the filesystem's servers, as plain data.
 
-use crate::finding::Kind;
+use crate::finding::{Finding, Kind};
 
 /// What the namespace reports, or what its servers say while they have no leader.
 #[derive(Debug, Clone, Default)]
@@ -53,6 +53,8 @@ pub struct Data {
     pub pools: Vec<Pool>,
     /// Conversions and rebuilds.
     pub jobs: Jobs,
+    /// The problems of disks and of their upkeep.
+    pub disk_findings: Vec<Finding>,
 }
 
 /// A pool.

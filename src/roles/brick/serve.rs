@@ -67,6 +67,8 @@ pub struct Prepared {
     pub unusable: Vec<Unusable>,
     /// See [`brick_server::Config::copy_bytes_per_second`]. `None` means the default.
     pub copy_rate: Option<u64>,
+    /// See [`brick_server::Config::scrub_bytes_per_second`]. `None` means the default.
+    pub scrub_rate: Option<u64>,
     /// See [`brick_server::Config::worker_wanted`].
     pub worker_wanted: Arc<Notify>,
     /// See [`brick_server::Config::remote_reader`].
@@ -92,6 +94,7 @@ impl Prepared {
         let copy_bytes_per_second = self.copy_rate.unwrap_or(usual.copy_bytes_per_second);
         brick_server::Config {
             copy_bytes_per_second,
+            scrub_bytes_per_second: self.scrub_rate.unwrap_or(usual.scrub_bytes_per_second),
             worker_wanted: self.worker_wanted.clone(),
             remote_reader: Some(self.remote_reader.clone()),
             ..usual

@@ -67,7 +67,8 @@ impl FreeListFile {
         if let Some(error) = bytes.as_ref().err().filter(|error| error.kind() != ErrorKind::NotFound) {
             tracing::warn!(%error, "could not read the free list; reading the whole index");
         }
-        let mut list = self.decode(&bytes.ok()?, record).filter(|list| list.blocks.free.end() <= disk_blocks)?;
+        let mut list =
+            self.decode(&bytes.ok()?, record).filter(|list| list.blocks.free.end() <= disk_blocks)?;
         list.blocks.free.grow(disk_blocks);
         Some(list)
     }

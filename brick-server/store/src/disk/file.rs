@@ -338,7 +338,8 @@ impl Disk for FileDisk {
 
     fn write(&self, given: &[WritePart<'_>]) -> io::Result<()> {
         // The page cache takes a buffered write at once.
-        let pending = self.backend.watchdog.write().measured(if self.backend.direct { given.len() } else { 0 });
+        let pending =
+            self.backend.watchdog.write().measured(if self.backend.direct { given.len() } else { 0 });
         let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
         let (mut targets, mut parts) = (Vec::new(), Vec::new());
         let mut written = WrittenFiles(Vec::new());
@@ -472,7 +473,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         File::create(dir.path().join(file_name(0))).unwrap();
         let backend = IoBackend::buffered();
-        let disk = FileDisk::open_all(dir.path(), "data", false, 1 << 20, &backend, Access::ReadWrite).unwrap();
+        let disk =
+            FileDisk::open_all(dir.path(), "data", false, 1 << 20, &backend, Access::ReadWrite).unwrap();
         disk.allocate(8 << 20).unwrap();
         let flushes = || {
             let before = disk.service_time().requests;

@@ -22,10 +22,12 @@ fn end_of(piece: &Piece) -> u64 {
 fn groups(pieces: &[Piece]) -> impl Iterator<Item = &[Piece]> {
     // Two blocks of a clone can have one position.
     let gap = |a: &Piece, b: &Piece| b.0.checked_sub(end_of(a)).filter(|gap| *gap <= MAX_GAP_BYTES);
-    let mut gaps: Vec<(u64, u64)> = pieces.windows(2).filter_map(|two| Some((gap(&two[0], &two[1])?, two[1].0))).collect();
+    let mut gaps: Vec<(u64, u64)> =
+        pieces.windows(2).filter_map(|two| Some((gap(&two[0], &two[1])?, two[1].0))).collect();
     gaps.sort_unstable();
     let mut budget: u64 = pieces.iter().map(|piece| 2 * piece.1.len() as u64).sum();
-    let is_affordable = |(bytes, _): &(u64, u64)| budget.checked_sub(*bytes).map(|left| budget = left).is_some();
+    let is_affordable =
+        |(bytes, _): &(u64, u64)| budget.checked_sub(*bytes).map(|left| budget = left).is_some();
     let widest = gaps.into_iter().take_while(is_affordable).last();
     pieces.chunk_by(move |a, b| gap(a, b).is_some_and(|bytes| Some((bytes, b.0)) <= widest))
 }
@@ -44,7 +46,8 @@ pub fn read(disk: &impl Disk, mut pieces: Vec<Piece>, into: &mut [u8]) -> io::Re
             _ => single.extend(group),
         }
     }
-    let mut parts: Vec<ReadPart<'_>> = merged.iter_mut().map(|(group, bytes)| (group[0].0, &mut bytes[..])).collect();
+    let mut parts: Vec<ReadPart<'_>> =
+        merged.iter_mut().map(|(group, bytes)| (group[0].0, &mut bytes[..])).collect();
     single.sort_unstable_by_key(|piece| std::cmp::Reverse(piece.1.start));
     let mut rest = &mut *into;
     for (offset, range) in single {

@@ -9,8 +9,8 @@
 //! 2. Concurrent requests count the time in which the disk is busy only once, so a queue does not inflate the service
 //!    time (`concurrent_requests_share_the_busy_time`).
 
-use std::sync::{Arc, Mutex};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use super::ServiceTime;
@@ -69,7 +69,11 @@ impl Meter {
 
 impl Default for Watchdog {
     fn default() -> Watchdog {
-        Watchdog(Arc::new(Calls { begun: Instant::now(), kinds: Default::default(), meter: Mutex::default() }))
+        Watchdog(Arc::new(Calls {
+            begun: Instant::now(),
+            kinds: Default::default(),
+            meter: Mutex::default(),
+        }))
     }
 }
 

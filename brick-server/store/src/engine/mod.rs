@@ -332,7 +332,8 @@ impl<D: Disk, I: Index> Engine<D, I> {
     /// Reads the blocks of `slots`, with zeros for holes. Returns the indices of the slots that fail their checksum.
     fn read_slots(&self, slots: &[Option<Slot>], into: &mut [u8]) -> Result<Vec<usize>, StoreError> {
         let runs = self.fill_from_memory(slots, into);
-        let read_bytes = gather::read(&self.disk, runs, into).map_err(|e| self.fail(format!("reading: {e}")))?;
+        let read_bytes =
+            gather::read(&self.disk, runs, into).map_err(|e| self.fail(format!("reading: {e}")))?;
         add(&self.counters.read_bytes, read_bytes);
         Ok(corrupt_slots(slots, into))
     }

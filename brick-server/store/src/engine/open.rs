@@ -117,7 +117,10 @@ impl<D: Disk, I: Index> Engine<D, I> {
         let was_saved = saved.is_some();
         let FreeList { blocks, chunks } = match saved {
             Some(saved) => saved,
-            None => FreeList { blocks: restore(&disk, &index, &replayed.data)?.finish(), chunks: count_chunks(&index)? },
+            None => FreeList {
+                blocks: restore(&disk, &index, &replayed.data)?.finish(),
+                chunks: count_chunks(&index)?,
+            },
         };
         // An earlier process may have written without a flush. The first commit would otherwise flush every data file.
         disk.sync().map_err(failed)?;

@@ -55,7 +55,8 @@ pub(super) async fn bad_blocks(
     for brick in map.bricks.values().filter(|brick| brick.alive && map.version() >= LOSS_DETECTION) {
         let mut after = None;
         loop {
-            let reply = admin.brick(map, brick.id, BrickRequest::ListBadBlocks(Added(after))).await?;
+            let reply =
+                super::bricks::ask(admin, map, brick.id, BrickRequest::ListBadBlocks(Added(after))).await?;
             let BrickReply::BadBlocks(Added(page)) = reply else {
                 bail!("unexpected reply from brick {}", brick.id)
             };
@@ -140,7 +141,7 @@ async fn extents(
     let ask = async |map: &ClusterMap| {
         let chain = map.chains.get(&id).with_context(|| format!("chain {id} has been removed"))?;
         let head = chain.head().with_context(|| format!("no brick serves chain {id}"))?;
-        match admin.brick(map, head, request(ChainRef { id, epoch: chain.epoch })).await? {
+        match super::bricks::ask(admin, map, head, request(ChainRef { id, epoch: chain.epoch })).await? {
             BrickReply::Extents { extents, .. } => {
                 Ok(extents.iter().map(|extent: &Extent| extent.offset.into()..extent.end().into()).collect())
             }

@@ -14,7 +14,7 @@ use wire::id::{BrickId, ChainId, PoolId};
 use wire::map::{Chain, ClusterMap};
 use wire::meta::ClusterStatus;
 
-use super::rollback_as_text;
+use super::{disks, rollback_as_text};
 use crate::connect::quorum;
 use crate::term::show::counted;
 
@@ -229,6 +229,10 @@ fn with_whole_chains(status: &ClusterStatus) -> (Condition, String) {
             if unhealthy == 1 { "is" } else { "are" }
         );
         return (Condition::Degraded, text);
+    }
+    if disks::any_needs_attention(status) {
+        let text = "degraded: every chain has all its copies, but a disk is slow or a namespace server is low on space";
+        return (Condition::Degraded, text.to_owned());
     }
     (Condition::Healthy, "healthy: every chain has all its copies".to_owned())
 }

@@ -10,7 +10,7 @@ use wire::map::{BrickInfo, Chain, ClusterMap, ReplicaState};
 use wire::meta::{ClusterStatus, RejectedBrick, RepairObstacle};
 use wire::status::Status;
 
-use super::{chain_count, report_of, stuck_chains, sync_of};
+use super::{chain_count, disks, report_of, stuck_chains, sync_of};
 use crate::admin::bricks::named;
 use crate::term::show::counted;
 
@@ -42,6 +42,10 @@ pub fn brick_note(status: &ClusterStatus, brick: &BrickInfo) -> String {
             }
         });
     }
+    if status.desired.maintenance.contains(&brick.host) {
+        notes.push("its host is in maintenance".to_owned());
+    }
+    notes.extend(status.slow_disks.iter().filter(|disk| disk.brick == brick.id).map(disks::slow_note));
     if let Some(why) = &report.failed {
         notes.push(format!(
             "{why}; while its process runs it serves again by itself once that is fixed; replace a lost disk with --replace {}",
@@ -94,8 +98,22 @@ pub fn brick_note(status: &ClusterStatus, brick: &BrickInfo) -> String {
     if brick.alive && report.scrub_total_bytes > 0 {
         notes.push(format!("scrubbing, {} %", percent(report.scrub_done_bytes, report.scrub_total_bytes)));
     }
+    if brick.alive && *report.late_scrub_s > 0 {
+        notes.push(disks::late_scrub_note(*report.late_scrub_s));
+    }
     notes.extend(status.rejected.iter().filter(|refused| refused.brick == brick.id).map(rejection_note));
     notes.join("; ")
+}
+
+/// How long a brick may be down before it is replaced.
+fn repair_wait_ms(status: &ClusterStatus, brick: BrickId) -> u64 {
+    if status.slow_disks.iter().any(|disk| disk.brick == brick && disk.is_evicted) {
+        0
+    } else if status.restarting.contains(&brick) {
+        status.desired.restart_wait_ms()
+    } else {
+        status.desired.repair_after_ms
+    }
 }
 
 /// The notes about the chains of a brick that is down.
@@ -131,14 +149,16 @@ fn down_notes(status: &ClusterStatus, brick: BrickId, missed: Duration) -> Vec<S
     }
     if let Some((chain, why)) = stuck.first() {
         let chains = counted(stuck.len(), "chain", "chains");
-        let disks = status.map.pool(chain.pool()).and_then(|pool| pool.disks);
-        notes.push(format!("cannot be replaced in {chains}: {}", stuck_advice(*why, disks)));
+        let class = status.map.pool(chain.pool()).and_then(|pool| pool.disks);
+        notes.push(format!("cannot be replaced in {chains}: {}", stuck_advice(*why, class)));
     }
     let free = chains.saturating_sub(waiting.len() + stuck.len());
-    if free > 0 {
+    let is_in_maintenance =
+        status.map.bricks.get(&brick).is_some_and(|info| status.desired.maintenance.contains(&info.host));
+    if free > 0 && !is_in_maintenance {
         let where_ =
             if free < chains { format!(" in {}", counted(free, "chain", "chains")) } else { String::new() };
-        let limit = Duration::from_millis(status.desired.repair_after_ms);
+        let limit = Duration::from_millis(repair_wait_ms(status, brick));
         notes.push(match limit.checked_sub(missed).filter(|left| !left.is_zero()) {
             Some(left) => format!("replaced{where_} in {} s", left.as_millis().div_ceil(1000)),
             None => format!("being replaced{where_}"),

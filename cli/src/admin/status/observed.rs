@@ -9,8 +9,8 @@ use wire::map::BrickInfo;
 use wire::meta::ClusterStatus;
 
 use super::{
-    brick_note, brick_state, chain_count, health, pools, report_of, skew_as_text, snapshots, state_name,
-    sync_of,
+    brick_note, brick_state, chain_count, disks, health, pools, report_of, skew_as_text, snapshots,
+    state_name, sync_of,
 };
 use crate::connect::connection::Admin;
 use crate::connect::quorum::{self, QuorumStatus};
@@ -44,6 +44,7 @@ fn brick(status: &ClusterStatus, info: &BrickInfo) -> Brick {
 fn with_leader(status: &ClusterStatus) -> Storage {
     let server = |member: &wire::meta::ServerInfo| {
         let (state, is_well) = match member {
+            _ if quorum::hung_ms(member).is_some() => ("waiting for a hung disk", false),
             _ if member.down.is_some() => ("down", false),
             _ if quorum::lag(&status.servers, member).is_some() => ("far behind", false),
             _ if member.leads => ("leader", true),
@@ -65,6 +66,7 @@ fn with_leader(status: &ClusterStatus) -> Storage {
     let data = Data {
         pools,
         jobs,
+        disk_findings: disks::findings(status),
         summary: judgement.summary.clone(),
         chains_on_one_machine: judgement.on_one_machine,
         loss: judgement.loss.clone(),

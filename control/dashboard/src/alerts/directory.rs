@@ -3,7 +3,8 @@
 //! ```text
 //! alerts.toml     the rules
 //! state.json      format 1: the alerts of the kinds that release 0.2.0 knows
-//! state-2.json    format 2: the other alerts, once there has been one
+//! state-2.json    format 2: the alerts of the kinds that release 0.3.0 has added, once there has been one
+//! state-3.json    format 3: the same for the later kinds
 //! delivery.json   format 1: what keeps messages from arriving
 //! silences.json   format 1
 //! lock            locked by the dashboard
@@ -30,9 +31,10 @@ use super::silences::Silence;
 use crate::finding::Kind;
 use crate::rules::{Rules, STOCK};
 
-const VERSION: u32 = 2;
-/// The kinds of alert that need format 2.
-const NEW_KINDS: [Kind; 10] = [
+const VERSION: u32 = 3;
+/// The kinds of alert that need each format after the first.
+const LATER_FORMATS: [(u32, &[Kind]); 2] = [(2, &KINDS_OF_FORMAT_2), (3, &KINDS_OF_FORMAT_3)];
+const KINDS_OF_FORMAT_2: [Kind; 10] = [
     Kind::ClockSkew,
     Kind::FilesystemFull,
     Kind::VmFailed,
@@ -44,7 +46,8 @@ const NEW_KINDS: [Kind; 10] = [
     Kind::JobsStalled,
     Kind::RebuildFailed,
 ];
-const NEWER_STATE: &str = "state-2.json";
+const KINDS_OF_FORMAT_3: [Kind; 5] =
+    [Kind::BrickSlow, Kind::ScrubLate, Kind::RepairSpaceLow, Kind::NamespaceSpaceLow, Kind::BackgroundPaused];
 const SILENCES_MAX: usize = 1000;
 const FUSE_MAGIC: u32 = 0x6573_5546;
 
@@ -199,15 +202,20 @@ impl Directory {
     /// The file cannot be read.
     pub fn state(&self) -> Result<State> {
         let mut state: State = self.read("state.json")?;
-        state.engine.merge(self.read(NEWER_STATE)?);
+        for (format, _) in LATER_FORMATS {
+            state.engine.merge(self.read(&format!("state-{format}.json"))?);
+        }
         Ok(state)
     }
 
     pub(super) fn save(&self, mut state: State) -> Result<()> {
-        let newer = state.engine.split_off(&NEW_KINDS);
+        let later = LATER_FORMATS.map(|(format, kinds)| (format, state.engine.split_off(kinds)));
         self.write("state.json", 1, &state)?;
-        if newer != Engine::default() || self.0.join(NEWER_STATE).exists() {
-            self.write(NEWER_STATE, VERSION, &newer)?;
+        for (format, alerts) in later {
+            let name = format!("state-{format}.json");
+            if alerts != Engine::default() || self.0.join(&name).exists() {
+                self.write(&name, format, &alerts)?;
+            }
         }
         Ok(())
     }
@@ -303,14 +311,19 @@ mod tests {
 
     #[test]
     fn new_kinds_stay_out_of_the_old_state() {
-        assert_eq!(<Kind as strum::VariantNames>::VARIANTS.len() - NEW_KINDS.len(), 16, "0.2.0 has 16 kinds");
+        let later_kinds: usize = LATER_FORMATS.iter().map(|(_, kinds)| kinds.len()).sum();
+        assert_eq!(<Kind as strum::VariantNames>::VARIANTS.len() - later_kinds, 16, "0.2.0 has 16 kinds");
         let dir = tempfile::tempdir().unwrap();
         let directory = Directory(dir.path().to_owned());
         let alert = |kind| json!({ "kind": kind, "subject": "", "severity": "warning", "message": "m", "since_s": 1 });
         let mut engine = Engine::default();
-        for (kind, ended_s) in
-            [("vm_failed", 9), ("brick_down", 8), ("filesystem_full", 7), ("clock_skew", 6)]
-        {
+        for (kind, ended_s) in [
+            ("vm_failed", 9),
+            ("brick_down", 8),
+            ("filesystem_full", 7),
+            ("clock_skew", 6),
+            ("brick_slow", 5),
+        ] {
             engine.active.insert(kind.into(), serde_json::from_value(alert(kind)).unwrap());
             engine
                 .ended

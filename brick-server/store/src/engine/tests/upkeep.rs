@@ -11,7 +11,9 @@ fn open_with(machine: &Machine, dir: &tempfile::TempDir) -> TestStore {
 
 /// Asserts that a store has the state that a scan of the index finds.
 fn assert_as_scanned(store: TestStore, machine: &Machine) {
-    let state = |store: &TestStore| (lock(&store.blocks).contents(), store.chunks.load(std::sync::atomic::Ordering::Relaxed));
+    let state = |store: &TestStore| {
+        (lock(&store.blocks).contents(), store.chunks.load(std::sync::atomic::Ordering::Relaxed))
+    };
     let loaded = state(&store);
     drop(store);
     assert_eq!(loaded, state(&open(machine)));
@@ -102,7 +104,9 @@ fn defragmenting_keeps_content_and_version() {
     for seed in seeds(6) {
         let machine = machine();
         let store = fragmented(&machine);
-        let state = |store: &TestStore| (content(store, key(0)).unwrap(), store.chunk(key(0)).unwrap().unwrap().digest);
+        let state = |store: &TestStore| {
+            (content(store, key(0)).unwrap(), store.chunk(key(0)).unwrap().unwrap().digest)
+        };
         let before = state(&store);
         assert!(runs(&store) > 100 && store.is_fragmented(key(0)).unwrap());
         assert_eq!(store.defragment(key(0), 0).unwrap(), (1 << 20) - 2 * BLOCK as u64);
