@@ -32,7 +32,7 @@ use wire::status::Status;
 use super::disk_health::DiskHealth;
 use super::pacing::{BATCH_INTERVAL, Pacer, SentCommit};
 use super::quorum_contact::QuorumContact;
-use super::retention::Transfers;
+use super::retention::{Transfer, Transfers};
 use super::snapshot::{Dir, FileInfo, Incoming, SnapshotRoot, list, part};
 use super::state_machine::{LogApplier, Snapshot};
 use super::types::{ServerNode, SnapshotMeta, Types, Vote};
@@ -284,14 +284,16 @@ impl RaftNetworkV2<Types> for Peer {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         let index = snapshot.meta.last_log_id.map_or(0, |last| last.index);
-        lock(&self.shared.transfers).insert(self.target, index);
+        lock(&self.shared.transfers).insert(self.target, Transfer { index, reached: None });
         let sent = tokio::select! {
             sent = self.send_snapshot(vote, snapshot) => sent,
             closed = cancel => Err(StreamingError::Closed(closed)),
         };
-        if sent.is_err() {
-            lock(&self.shared.transfers).remove(&self.target);
-        }
+        let mut transfers = lock(&self.shared.transfers);
+        match sent {
+            Ok(_) => transfers.insert(self.target, Transfer { index, reached: Some(Instant::now()) }),
+            Err(_) => transfers.remove(&self.target),
+        };
         sent
     }
 

@@ -3,7 +3,8 @@
 //! 1. The leader keeps the entries that a follower lacks, while they are cheaper than a snapshot
 //!    (`returning_server_catches_up_from_the_log`).
 //! 2. It keeps the entries after a snapshot in transit, while they fit half of the free space. The receiver would
-//!    otherwise need the next snapshot, and might never catch up (`snapshot_in_transit_pins_the_log`).
+//!    otherwise need the next snapshot, and might never catch up (`snapshot_in_transit_pins_the_log`). A receiver
+//!    that stops afterwards loses that right (`servers_catch_up_and_join_under_load`).
 //! 3. The log takes at most a quarter of the free space otherwise.
 
 use std::collections::BTreeMap;
@@ -11,6 +12,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
+use tokio::time::Instant;
 
 use super::disk_health::DiskHealth;
 use super::log_store::Store;
@@ -21,11 +23,32 @@ use crate::sync::lock;
 
 /// The interval at which the log is compacted.
 const COMPACT_EVERY: Duration = Duration::from_secs(1);
+/// A follower that takes no entry for this long after its snapshot has probably stopped.
+const STALLED_AFTER: Duration = Duration::from_secs(15);
 
 type Metrics = openraft::RaftMetrics<Types>;
 
-/// For each follower that receives a snapshot or catches up from one, the index of that snapshot.
-pub type Transfers = Arc<Mutex<BTreeMap<ServerId, u64>>>;
+/// The followers that receive a snapshot or catch up from one.
+pub type Transfers = Arc<Mutex<BTreeMap<ServerId, Transfer>>>;
+
+/// How far a follower has come since its snapshot began.
+#[derive(Debug, Clone, Copy)]
+pub struct Transfer {
+    /// The index of the snapshot, and later of the follower's last entry.
+    pub index: u64,
+    /// When the follower has reached that index. `None` while the snapshot is in transit.
+    pub reached: Option<Instant>,
+}
+
+impl Transfer {
+    /// Notes the follower's last entry. Returns false if the follower has stalled.
+    fn advance(&mut self, matched: Option<u64>) -> bool {
+        if let Some(index) = matched.filter(|matched| *matched > self.index) {
+            *self = Transfer { index, reached: Some(Instant::now()) };
+        }
+        self.reached.is_none_or(|at| at.elapsed() < STALLED_AFTER)
+    }
+}
 
 /// The most log that is kept for a follower.
 #[derive(Debug, Clone, Copy)]
@@ -88,7 +111,8 @@ impl Retention {
         transfers.retain(|receiver, _| followers.clone().any(|(id, _)| id == receiver));
         for (follower, matched) in followers {
             let matched = matched.as_ref().map(|last| last.index);
-            let snapshot = transfers.get(follower).copied();
+            transfers.retain(|receiver, transfer| receiver != follower || transfer.advance(matched));
+            let snapshot = transfers.get(follower).map(|transfer| transfer.index);
             // A follower that has not answered this leader yet may need all entries.
             let has = matched.max(snapshot).or(metrics.purged.map(|id| id.index));
             let lags_little = self.can_keep(metrics, has, for_lag);
