@@ -34,6 +34,8 @@ const PAUSE: Duration = Duration::from_millis(250);
 const STUCK_LIMIT: Duration = Duration::from_secs(10);
 /// `--wait` fails when the drain has stalled for this long and a target brick is full.
 const STALL_LIMIT: Duration = Duration::from_secs(20);
+/// The start of the error of a command that has ordered work, and cannot wait for it.
+pub(super) const WAITS: &str = "the work is ordered, and waits";
 /// The lowest `--repair-after`. A restarting brick is down for about this long.
 const SHORTEST_REPAIR: Duration = Duration::from_secs(3);
 /// `--wait` fails when the namespace has not answered, or a drained brick has freed nothing, for this long.
@@ -444,14 +446,28 @@ async fn rebalance(options: &RebalanceOptions) -> Result<ExitCode> {
     }
     if options.wait {
         watch(&admin, &options.cluster, |status| {
+            if status.desired.rebalancing {
+                require_moves(status).context(WAITS)?;
+            }
             let left = || Left { steps: status::unevenness(status).max(1), bytes: None };
             Ok(status.desired.rebalancing.then(left))
         })
         .await?;
         return print_result(&options.cluster, json!({ "even": true }), "every brick has its share");
     }
-    let text = "replicas are being moved; `brickyard status` shows the progress";
-    print_result(&options.cluster, json!({ "rebalancing": true }), text)
+    let text = match require_moves(&admin.status().await?) {
+        Ok(()) => "replicas are being moved; `brickyard status` shows the progress".to_owned(),
+        Err(why) => format!("{WAITS}: {why}"),
+    };
+    print_result(&options.cluster, json!({ "rebalancing": true }), &text)
+}
+
+/// Fails while a rebalance begins no move.
+fn require_moves(status: &ClusterStatus) -> Result<()> {
+    if let Some(host) = status.desired.maintenance.first().map(|host| show::plain(host)) {
+        bail!("{host} is in maintenance: `brickyard brick maintenance {host} --end` ends it");
+    }
+    background::require_running(&status.map)
 }
 
 async fn scrub(options: &ScrubOptions) -> Result<ExitCode> {
@@ -533,6 +549,10 @@ async fn until_scrubbed(
         }
         if ended {
             return Ok(reports);
+        }
+        // The scrubs go on without the namespace, so a missing answer ends nothing.
+        if let Ok(map) = admin.map().await {
+            background::require_running(&map).context(WAITS)?;
         }
         tokio::time::sleep(PAUSE).await;
     }
@@ -717,7 +737,7 @@ async fn watch(
             Ok(status) => {
                 answered = Instant::now();
                 let Some(left) = left(&status).inspect_err(|_| wipe())? else { break };
-                background::require_running(&status.map).inspect_err(|_| wipe())?;
+                background::require_running(&status.map).context(WAITS).inspect_err(|_| wipe())?;
                 most = most.max(left.steps);
                 if bar {
                     write!(out, "\r\x1b[K{}", progress_line(&left, most, begun.elapsed(), &status))?;

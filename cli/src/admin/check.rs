@@ -85,10 +85,27 @@ pub struct CheckOptions {
 }
 
 impl CheckOptions {
+    /// What was checked, for the last line.
+    fn extent(&self, findings: &Findings) -> String {
+        let copies = counted(findings.chunks, "chunk copy", "chunk copies");
+        if !self.brick.is_empty() {
+            let bricks = counted(self.brick.len(), "brick", "bricks");
+            return format!("{copies} compared, those on {bricks} read");
+        }
+        if self.path.is_some() {
+            return format!("{copies} checked");
+        }
+        let inodes = counted(findings.inodes, "inode", "inodes");
+        format!("{inodes}, {}, {copies} checked", counted(findings.entries, "name", "names"))
+    }
+
     fn scope(&self, map: &ClusterMap) -> Result<Scope> {
         let mut reading: BTreeSet<BrickId> = self.brick.iter().copied().map(BrickId).collect();
         if let Some(unknown) = reading.iter().find(|brick| !map.bricks.contains_key(brick)) {
             bail!("there is no brick {unknown}: see `brickyard brick list`");
+        }
+        if let Some(down) = reading.iter().find(|brick| !map.is_alive(**brick)) {
+            bail!("brick {down} is not alive: see `brickyard status`");
         }
         if self.data_too && reading.is_empty() {
             reading.extend(map.bricks.keys());
@@ -152,11 +169,9 @@ pub fn run(options: &CheckOptions) -> Result<ExitCode> {
             println!("status: {}", judgement.summary);
         }
         println!(
-            "{}: {}, {}, {} checked, {}{}",
+            "{}: {}, {}{}",
             findings.verdict(),
-            counted(findings.inodes, "inode", "inodes"),
-            counted(findings.entries, "name", "names"),
-            counted(findings.chunks, "chunk copy", "chunk copies"),
+            options.extent(&findings),
             counted(findings.problems.len(), "problem", "problems"),
             match findings.repaired.len() + findings.repairs_done.len() {
                 0 => String::new(),

@@ -76,8 +76,9 @@ fn sync_of(status: &ClusterStatus, brick: &BrickInfo) -> Option<Progress> {
     let report = report_of(status, brick.id);
     let total = report.sync_total_bytes;
     let heads = status.map.chains_of(brick.id).filter(|chain| chain.head() == Some(brick.id));
-    // The past rate does not predict how long a full target waits for space.
-    let elapsed_ms = if full_targets(status, heads).is_empty() { report.sync_ms } else { 0 };
+    // The past rate does not predict how long a resync waits for space, or for the end of a pause.
+    let waits = !full_targets(status, heads).is_empty() || super::bricks::background::is_paused(&status.map);
+    let elapsed_ms = if waits { 0 } else { report.sync_ms };
     (brick.alive && total > 0).then(|| Progress {
         total,
         done: report.sync_done_bytes.min(total),

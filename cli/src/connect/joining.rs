@@ -11,8 +11,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow};
 use clap::Args;
 use tokio::time::Instant;
-use wire::join::{Replaced, Token};
-use wire::net::{Credential, JoinKey, Role};
+use wire::join::{JoinRejection, Replaced, Token};
+use wire::net::{Credential, JoinError, JoinKey, Role};
 
 /// The default time for which an unresponsive namespace is retried.
 pub const RETRY_LIMIT: Duration = Duration::from_secs(30);
@@ -122,7 +122,13 @@ pub async fn obtain(
                 if !error.is_transient() && key_is_new {
                     let _ = std::fs::remove_file(&key_file);
                 }
-                return Err(anyhow!("cannot join the cluster: {error}"));
+                let advice = match error {
+                    JoinError::Refused(JoinRejection::Busy) => {
+                        "; only the leader admits a node, so give the addresses of all namespace servers"
+                    }
+                    _ => "",
+                };
+                return Err(anyhow!("cannot join the cluster: {error}{advice}"));
             }
         }
     };

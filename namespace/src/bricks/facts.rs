@@ -17,9 +17,6 @@ use crate::bricks::replicated::desired_state;
 use crate::error::Error;
 use crate::sync::lock;
 
-/// How long a rebalance that the administrator has stopped does not begin again by itself.
-const REBALANCE_STOPPED_FOR: Duration = Duration::from_secs(24 * 3600);
-
 /// Whether a brick is a serving or last-serving replica of any chain. Chains of a pool with one replica do not count,
 /// because the brick would stay for them and stall its other chains.
 pub(super) fn serves(map: &ClusterMap, brick: BrickId) -> bool {
@@ -85,14 +82,15 @@ impl Bricks {
         let informed = heartbeats.having_map(map).difference(&departing).copied().collect();
         let pairs = lock(&self.leader.partitions).pairs(now);
         let long = pairs.iter().filter(|(_, since)| now.saturating_duration_since(**since) >= limit);
+        let stopped_moves =
+            lock(&self.leader.stopped_rebalance).as_ref().map(|stopped| stopped.moves.clone());
         Ok(Facts {
             space: space.collect(),
             sizes,
             lost,
             slow: slow.iter().map(|disk| disk.brick).collect(),
             holds_rebalance: lacks_sizes || self.is_background_paused() || !desired.maintenance.is_empty(),
-            has_stopped_rebalance: lock(&self.leader.rebalance_stopped)
-                .is_some_and(|at| at.elapsed() < REBALANCE_STOPPED_FOR),
+            stopped_moves: stopped_moves.unwrap_or_default(),
             truncating,
             having_map: informed,
             long_partitioned: long.map(|(pair, _)| *pair).collect(),

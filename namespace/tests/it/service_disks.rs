@@ -111,4 +111,16 @@ async fn order_for_a_host_applies_to_all_its_bricks_or_to_none() {
     assert_eq!(order(&cluster, unknown).await, Ok(ClusterReply::Rejected(BrickRejection::Unknown)));
     let never = Order::Background(BackgroundRate::Limited { bytes_per_second: 0 });
     assert_eq!(order(&cluster, never).await, Err(Status::Malformed));
+
+    let maintenance = Order::Maintenance { host: map.bricks[&BrickId(0)].host.clone(), on: true };
+    assert_eq!(order(&cluster, maintenance).await, Ok(ClusterReply::Done));
+    assert_eq!(cluster.status().await.desired.maintenance.len(), 1);
+    assert_eq!(order(&cluster, drain(0, true)).await, Ok(ClusterReply::Done));
+    until("the brick is removed", async || {
+        cluster.finish_resyncs().await;
+        let remove = ClusterRequest::RemoveBrick { brick: BrickId(0), force: false };
+        (cluster.request(remove).await == Ok(ClusterReply::Done)).then_some(())
+    })
+    .await;
+    assert!(cluster.status().await.desired.maintenance.is_empty(), "the host is gone");
 }

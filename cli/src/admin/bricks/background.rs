@@ -46,12 +46,17 @@ pub(super) async fn run(options: &Options) -> Result<ExitCode> {
     print_result(&options.cluster, as_json(rate), &as_text(rate))
 }
 
+/// Whether the administrator has paused all background work.
+pub fn is_paused(map: &ClusterMap) -> bool {
+    *map.background == BackgroundRate::Paused
+}
+
 /// Fails a command that would wait for paused work.
-pub(super) fn require_running(map: &ClusterMap) -> Result<()> {
-    ensure!(
-        *map.background != BackgroundRate::Paused,
-        "background work is paused: `brickyard brick background resume` continues it"
-    );
+///
+/// # Errors
+/// Background work is paused.
+pub fn require_running(map: &ClusterMap) -> Result<()> {
+    ensure!(!is_paused(map), "background work is paused: `brickyard brick background resume` continues it");
     Ok(())
 }
 

@@ -16,6 +16,7 @@ use wire::meta::{BrickRejection, ClusterStatus, Order, PoolRejection, ServerInfo
 use wire::version::Added;
 
 use super::{DrainOptions, Left, drain_left, named, order, print_result, watch};
+use crate::admin::status::pools::name_of;
 use crate::admin::status::{health, numbers};
 use crate::connect::connection::{Admin, ClusterOptions};
 use crate::connect::quorum;
@@ -62,8 +63,13 @@ fn obstacles(status: &ClusterStatus, hosts: &[String]) -> Vec<String> {
     let stopping: Vec<&BrickInfo> = status.map.bricks.values().filter(stops).collect();
     let mut obstacles = Vec::new();
     let chains = chains_that_need(status, stopping.iter().map(|brick| brick.id).collect());
-    if !chains.is_empty() {
-        obstacles.push(format!("the data of {} would be unavailable", named(&chains)));
+    let (single, redundant): (Vec<ChainId>, Vec<ChainId>) =
+        chains.into_iter().partition(|chain| status.map.is_unreplicated(chain.pool()));
+    if !redundant.is_empty() {
+        obstacles.push(format!("the data of {} would be unavailable", named(&redundant)));
+    }
+    for pool in BTreeSet::from_iter(single.iter().map(|chain| chain.pool())) {
+        obstacles.push(format!("the pool {} keeps its only copies there", name_of(&status.map, pool)));
     }
     // A namespace server has no host name. It is on a host if it has the address of one of its bricks.
     let addresses: BTreeSet<IpAddr> =
@@ -137,12 +143,12 @@ pub(super) async fn maintenance(options: &MaintenanceOptions) -> Result<ExitCode
         );
         Ok(())
     };
+    let was_on = admin.status().await?.desired.maintenance.contains(host);
     if options.end {
         set(false).await?;
-        let text = format!("the maintenance of {} has ended", plain(host));
+        let text = format!("{} is {} in maintenance", plain(host), if was_on { "no longer" } else { "not" });
         return print_result(&options.cluster, json!({ "maintenance": false }), &text);
     }
-    let was_on = admin.status().await?.desired.maintenance.contains(host);
     // The check comes second, so that two administrators cannot both get the answer that their host may stop.
     set(true).await?;
     let status = admin.status().await?;
@@ -150,7 +156,7 @@ pub(super) async fn maintenance(options: &MaintenanceOptions) -> Result<ExitCode
     let obstacles = obstacles(&status, hosts);
     if !obstacles.is_empty() && !options.force {
         set(was_on).await?;
-        bail!("{}; try again later, or give --force", refusal(&status, hosts, &obstacles));
+        bail!("{}; --force begins the maintenance anyway", refusal(&status, hosts, &obstacles));
     }
     let verdict =
         if obstacles.is_empty() { "it may stop now".to_owned() } else { refusal(&status, hosts, &obstacles) };
@@ -204,8 +210,10 @@ pub(super) async fn drain(admin: &Admin, host: &str, options: &DrainOptions) -> 
         Ok(steps.map(|steps| Left { steps, bytes: None }))
     };
     watch(admin, &options.cluster, left).await?;
-    let text =
-        format!("{name} is empty: `brickyard brick remove BRICK` removes each of {}", numbers(&bricks));
+    let text = format!(
+        "{name} is empty: run `brickyard brick remove BRICK` for each of its bricks ({})",
+        numbers(&bricks)
+    );
     print_result(&options.cluster, json!({ "empty": true, "bricks": ids }), &text)
 }
 

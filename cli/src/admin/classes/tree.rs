@@ -18,7 +18,7 @@ use wire::meta::conversion::{FileCount, ScanAction, ScanCounts, TreeCursor, Tree
 use wire::meta::{Class, ClusterReply, ClusterRequest, PoolReply, PoolRequest};
 use wire::version::Added;
 
-use crate::admin::bricks::print_result;
+use crate::admin::bricks::{WAITS, background, print_result};
 use crate::admin::pools::{ask, send};
 use crate::admin::status::pools::name_of;
 use crate::connect::connection::{Admin, ClusterOptions};
@@ -148,6 +148,7 @@ async fn until_converted(admin: &Admin, mut scan: TreeScan) -> Result<ScanCounts
         if left.files == 0 || idle_since.is_some_and(|since| since.elapsed() >= STALL_LIMIT) {
             return Ok(counts);
         }
+        background::require_running(&admin.map().await?).context(WAITS)?;
         let total = progress.total.max(left.bytes);
         let done = total - left.bytes.saturating_sub(counts.copied_bytes);
         progress = Progress { total, done, elapsed: begun.elapsed() };

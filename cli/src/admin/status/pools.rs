@@ -10,6 +10,7 @@ use wire::map::{Chain, ClusterMap, Pool, Redundancy};
 use wire::meta::{ClusterStatus, PoolStatus};
 
 use super::health::{Judgement, judge};
+use crate::admin::bricks::background;
 use crate::term::show::{Table, counted, plain};
 
 /// The name of a pool, or its number if it has been removed.
@@ -144,7 +145,8 @@ fn problems(status: &ClusterStatus) -> Vec<Problem> {
     }
     // A rebuild that could not decode everything pauses without a worker.
     let needs_worker = jobs.rebuilds.iter().any(|rebuild| rebuild.undecodable_layers == 0);
-    if jobs.workers == 0 && (jobs.conversions_waiting > 0 || needs_worker) {
+    let has_work = jobs.conversions_waiting > 0 || needs_worker;
+    if jobs.workers == 0 && has_work && !background::is_paused(&status.map) {
         stalled("workers", "conversions or rebuilds wait for a brick server to start a worker".to_owned());
     }
     problems

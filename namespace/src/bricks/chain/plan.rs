@@ -39,7 +39,7 @@ mod separation;
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
-use wire::id::{BootId, BrickId, ChainId, GroupId, PoolId};
+use wire::id::{BootId, BrickId, ChainEpoch, ChainId, GroupId, PoolId};
 use wire::map::{Chain, ClusterMap, Group, ReplicaState};
 use wire::meta::{BrickReport, DesiredState, RepairObstacle, is_full};
 
@@ -99,8 +99,9 @@ pub struct Facts {
     pub slow: BTreeSet<BrickId>,
     /// Whether a rebalance must begin no further move for now. The moves in progress continue.
     pub holds_rebalance: bool,
-    /// Whether the administrator has recently stopped a rebalance. Its moves in progress finish.
-    pub has_stopped_rebalance: bool,
+    /// The chains that were moving when the administrator stopped a rebalance, at their epochs of that time. Those moves
+    /// finish.
+    pub stopped_moves: BTreeSet<(ChainId, ChainEpoch)>,
 }
 
 /// Two bricks in ascending order.
@@ -426,8 +427,9 @@ impl<'a> Planner<'a> {
 
     /// The replica that has joined last, if it is still syncing and no rebalance wants it (invariant 13).
     fn unfinished_replacement(&self, chain: &Chain) -> Option<BrickId> {
-        let may_be_moving = (self.desired.rebalancing || self.facts.has_stopped_rebalance)
-            && chain.serving().count() >= self.replicas(chain);
+        let is_wanted =
+            self.desired.rebalancing || self.facts.stopped_moves.contains(&(chain.id, chain.epoch));
+        let may_be_moving = is_wanted && chain.serving().count() >= self.replicas(chain);
         chain.syncing().last().filter(|_| !may_be_moving)
     }
 

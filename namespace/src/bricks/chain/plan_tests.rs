@@ -535,7 +535,12 @@ fn returning_brick_cancels_its_replacement() {
         chain.members = [0, 1].map(|b| Replica { brick: BrickId(b), state: ReplicaState::Serving }).into();
         super::join(chain, BrickId(2));
         let leaves = ChainStep::Leave { chain: id, epoch: chain.epoch, brick: BrickId(2) };
-        assert_eq!(plan(&map, &desired(), &known).steps, [leaves]);
+        let moving = (id, chain.epoch);
+        assert_eq!(plan(&map, &desired(), &known).steps, std::slice::from_ref(&leaves));
+        if heaviest != 2 {
+            let stopped = Facts { stopped_moves: [moving].into(), ..known };
+            assert!(!plan(&map, &desired(), &stopped).steps.contains(&leaves), "a move finishes");
+        }
     }
 }
 

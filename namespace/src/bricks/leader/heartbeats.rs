@@ -23,6 +23,7 @@ use wire::id::{BootId, BrickId, ChainId, MapEpoch};
 use wire::map::{BrickInfo, Chain, ClusterMap, ReplicaState};
 use wire::meta::{BrickReport, DesiredState};
 use wire::net::Peer;
+use wire::version::DISK_HEALTH;
 
 /// The number of deaths that cause no quarantine.
 pub const TOLERATED_DEATHS: u32 = 3;
@@ -60,6 +61,8 @@ struct BrickRecord {
     condemned: Option<BootId>,
     /// The last incarnation that has announced its shutdown.
     stopped_cleanly: Option<BootId>,
+    /// Whether all bricks of its host have been dead at once since the brick died.
+    host_was_down: bool,
 }
 
 /// The leader's record of each brick.
@@ -196,17 +199,17 @@ impl Heartbeats {
         self.record.entry(brick).or_default().stopped_cleanly = Some(boot);
     }
 
-    /// The dead bricks that are expected back: they have stopped cleanly, or their whole host is down. A brick that has
+    /// The dead bricks that are expected back: they have stopped cleanly, or with their whole host. A brick that has
     /// reported the failure of its disk is not among them.
     pub fn restarting(&self, map: &ClusterMap) -> BTreeSet<BrickId> {
-        let running_hosts: BTreeSet<&str> =
-            map.bricks.values().filter(|b| b.alive).map(|b| b.host.as_str()).collect();
+        // An older status cannot name them.
+        if map.version() < DISK_HEALTH {
+            return BTreeSet::new();
+        }
         let is_expected = |info: &&BrickInfo| {
-            let record = self.record.get(&info.id);
-            let has_failed =
-                record.and_then(|r| r.report.as_ref()).is_some_and(|report| report.failed.is_some());
-            let has_stopped = record.is_some_and(|record| record.stopped_cleanly == Some(info.boot));
-            !info.alive && !has_failed && (has_stopped || !running_hosts.contains(info.host.as_str()))
+            let Some(record) = self.record.get(&info.id) else { return false };
+            let has_failed = record.report.as_ref().is_some_and(|report| report.failed.is_some());
+            !info.alive && !has_failed && (record.stopped_cleanly == Some(info.boot) || record.host_was_down)
         };
         map.bricks.values().filter(is_expected).map(|info| info.id).collect()
     }
@@ -303,14 +306,19 @@ impl Heartbeats {
         if self.stopping {
             return expired;
         }
+        let running_hosts: BTreeSet<&str> =
+            map.bricks.values().filter(|b| b.alive).map(|b| b.host.as_str()).collect();
         for info in map.bricks.values() {
             let record = self.record.entry(info.id).or_default();
             if !info.alive {
                 record.down_since.get_or_insert(now);
+                // After a crash, the bricks of a host return minutes apart.
+                record.host_was_down |= !running_hosts.contains(info.host.as_str());
                 record.deadline = None;
                 continue;
             }
             record.down_since = None;
+            record.host_was_down = false;
             let deadline = *record.deadline.get_or_insert(now + self.grace);
             // The map shows a registration before `finish_registration` replaces the previous incarnation's deadline.
             let arrival = self.pending.get(&info.id).filter(|(boot, _)| *boot == info.boot);
@@ -639,6 +647,7 @@ mod tests {
         let minutes_until_lost = |prepare: &dyn Fn(&mut Heartbeats, &mut ClusterMap, &mut DesiredState)| {
             let mut heartbeats = Heartbeats::new(DEAD, GRACE);
             let mut map = map();
+            map.raise_version(DISK_HEALTH);
             let mut desired = DesiredState::new(0);
             map.bricks.get_mut(&brick).unwrap().alive = false;
             prepare(&mut heartbeats, &mut map, &mut desired);
@@ -652,6 +661,12 @@ mod tests {
         assert_eq!(minutes_until_lost(&|beats, _, _| beats.record_clean_stop(brick, BootId(1))), Some(30));
         assert_eq!(minutes_until_lost(&|beats, _, _| beats.record_clean_stop(brick, BootId(7))), Some(5));
         assert_eq!(minutes_until_lost(&|_, map, _| stop_host(map)), Some(30));
+        let last_to_return = minutes_until_lost(&|beats, map, _| {
+            stop_host(map);
+            beats.expired(map, Instant::now());
+            map.bricks.get_mut(&BrickId(0)).unwrap().alive = true;
+        });
+        assert_eq!(last_to_return, Some(30));
         let failed = minutes_until_lost(&|beats, map, _| {
             stop_host(map);
             beats.record_failure(brick, BrickReport { failed: Some("EIO".into()), ..BrickReport::default() });

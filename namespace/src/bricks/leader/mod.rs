@@ -16,7 +16,7 @@ use std::sync::Mutex;
 
 use tokio::sync::{Notify, RwLock, mpsc, watch};
 use tokio::time::Instant;
-use wire::id::{BrickId, Ino};
+use wire::id::{BrickId, ChainEpoch, ChainId, Ino};
 
 use crate::bricks::leader::heartbeats::Heartbeats;
 use crate::bricks::leader::high_water::ReportedMarks;
@@ -42,8 +42,8 @@ pub struct State {
     pub(super) suspects: Mutex<Suspects>,
     /// The bricks whose disks are slow.
     pub(super) slow_disks: Mutex<SlowDisks>,
-    /// When the administrator has stopped a rebalance, unless one was started since.
-    pub(super) rebalance_stopped: Mutex<Option<Instant>>,
+    /// The rebalance that the administrator has stopped, unless one was started since.
+    pub(super) stopped_rebalance: Mutex<Option<StoppedRebalance>>,
     /// Wakes the loop that probes suspects.
     pub(super) new_suspect: Notify,
     /// The requests that travel in heartbeat replies.
@@ -77,7 +77,7 @@ impl State {
             partitions: Mutex::default(),
             suspects: Mutex::default(),
             slow_disks: Mutex::default(),
-            rebalance_stopped: Mutex::default(),
+            stopped_rebalance: Mutex::default(),
             new_suspect: Notify::new(),
             piggyback: Mutex::default(),
             rejections: Mutex::default(),
@@ -126,4 +126,12 @@ impl State {
         *lock(&self.high_water) = ReportedMarks::default();
         *lock(&self.heartbeats) = Heartbeats::new(config.brick_dead_after, config.brick_grace);
     }
+}
+
+/// What the leader remembers of `rebalance --stop`.
+#[derive(Debug)]
+pub(super) struct StoppedRebalance {
+    pub at: Instant,
+    /// The chains that had a syncing replica then.
+    pub moves: BTreeSet<(ChainId, ChainEpoch)>,
 }

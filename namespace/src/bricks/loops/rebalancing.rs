@@ -5,6 +5,7 @@
 //! 3. A rebalance that the administrator has stopped does not begin again for a day.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::{info, warn};
@@ -17,7 +18,10 @@ use crate::bricks::Bricks;
 use crate::bricks::chain::plan::{Facts, is_uneven};
 use crate::bricks::chain::{growth, is_settled};
 use crate::command::Op;
+use crate::sync::lock;
 
+/// How long a rebalance that the administrator has stopped does not begin again by itself.
+const STOPPED_FOR: Duration = Duration::from_secs(24 * 3600);
 /// A cluster without data waits for [`crate::Config::rebalance_after`] divided by this. The loads are also compared at that
 /// interval.
 const EMPTY_DIVISOR: u32 = 12;
@@ -36,15 +40,14 @@ impl Trigger {
 
     /// Proposes what is due.
     pub async fn check(&mut self, bricks: &Bricks, map: &ClusterMap, desired: &DesiredState, facts: &Facts) {
-        if !self.is_due(bricks, map)
-            || map.version() < SMALL_CHAINS
-            || facts.holds_rebalance
-            || !is_settled(map)
-        {
+        if !self.is_due(bricks, map) || facts.holds_rebalance || !is_settled(map) {
             return;
         }
         self.compared = Instant::now();
-        let may_begin = !desired.rebalancing && !*desired.manual_rebalancing && !facts.has_stopped_rebalance;
+        let is_stopped = lock(&bricks.leader.stopped_rebalance)
+            .as_ref()
+            .is_some_and(|stopped| stopped.at.elapsed() < STOPPED_FOR);
+        let may_begin = !desired.rebalancing && !*desired.manual_rebalancing && !is_stopped;
         let growing =
             map.all_pools().find_map(|pool| growth::for_large_bricks(map, pool.id, desired, &facts.space));
         let op = if let Some(size) = growing {
@@ -63,9 +66,11 @@ impl Trigger {
 
     fn is_due(&mut self, bricks: &Bricks, map: &ClusterMap) -> bool {
         let live = map.bricks.values().filter(|brick| brick.alive).map(|brick| brick.id).collect();
-        if live != self.live {
+        // The wait after a finalization lets the administrator switch rebalancing off.
+        if live != self.live || map.version() < SMALL_CHAINS {
             self.live = live;
             self.changed = Instant::now();
+            return false;
         }
         let long = bricks.ctx.config.rebalance_after;
         let short = long / EMPTY_DIVISOR;

@@ -32,7 +32,9 @@ pub const MAX_SYNCS_PER_BRICK: u32 = 64;
 /// # Errors
 /// If the state cannot be read.
 pub fn read(state: &dyn Read, map: &ClusterMap) -> Result<DesiredState, Error> {
-    if let Some(desired) = txn::load(state, keys::DESIRED_STATE)? {
+    if let Some(mut desired) = txn::load::<DesiredState>(state, keys::DESIRED_STATE)? {
+        // A maintenance ends when the host's last brick is removed, or moves to another host.
+        desired.maintenance.retain(|host| map.bricks.values().any(|brick| brick.host == *host));
         return Ok(desired);
     }
     let next_brick = map.bricks.keys().next_back().map_or(0, |last| last.0.saturating_add(1));
@@ -139,11 +141,11 @@ pub fn order(txn: &mut Txn<'_>, order: &Order) -> TxnResult<Option<BrickRejectio
             bricks => drain_all(txn, &bricks, *drain, *force),
         },
         Order::Maintenance { host, on } => {
-            let mut desired = load(txn)?;
-            let was_on = desired.maintenance.remove(host);
-            if !was_on && bricks_on(&txn.map, host).is_empty() {
+            if bricks_on(&txn.map, host).is_empty() {
                 return Ok(Some(BrickRejection::Unknown));
             }
+            let mut desired = load(txn)?;
+            desired.maintenance.remove(host);
             desired.maintenance.extend(on.then(|| host.clone()));
             store(txn, &desired).map(|()| None)
         }

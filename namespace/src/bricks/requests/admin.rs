@@ -1,10 +1,12 @@
 //! The administrator's requests to add and remove bricks.
 
+use tokio::time::Instant;
 use wire::id::{BootId, BrickId, ChainId};
 use wire::meta::{BrickRegistration, BrickRejection, ClusterReply};
 use wire::status::Status;
 
 use crate::bricks::Bricks;
+use crate::bricks::leader::StoppedRebalance;
 use crate::command::Op;
 use crate::sync::lock;
 
@@ -17,7 +19,10 @@ impl Bricks {
 
     /// Starts or stops a rebalance.
     pub(crate) async fn rebalance(&self, on: bool) -> Result<ClusterReply, Status> {
-        *lock(&self.leader.rebalance_stopped) = (!on).then(tokio::time::Instant::now);
+        let map = self.ctx.map();
+        let moving = map.chains.values().filter(|chain| chain.syncing().next().is_some());
+        let moves = moving.map(|chain| (chain.id, chain.epoch)).collect();
+        *lock(&self.leader.stopped_rebalance) = (!on).then(|| StoppedRebalance { at: Instant::now(), moves });
         self.ctx.propose_admin(Op::Rebalance { on }).await
     }
 

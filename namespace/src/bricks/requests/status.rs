@@ -45,7 +45,7 @@ impl Bricks {
             pools: pools.into(),
             loss: crate::bricks::replicated::losses::read(&*self.ctx.db)?.into(),
             slow_disks: self.slow_disks().into(),
-            restarting: if knows_health { heartbeats.restarting(&map).into() } else { Default::default() },
+            restarting: heartbeats.restarting(&map).into(),
             too_full_to_repair: too_full.into(),
             map: map.as_ref().clone(),
             bricks: reports,
