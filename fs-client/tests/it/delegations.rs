@@ -55,16 +55,19 @@ async fn until_owned(m: &Mounted, dir: &'static str) -> u64 {
 #[tokio::test(flavor = "multi_thread")]
 async fn full_namespace_rejects_delegated_creates_and_takes_removals() {
     let Some(m) = mounted(SessionClass::Standard).await else { return };
-    m.run(|root| fs::create_dir(root.join("dir")).unwrap()).await;
-    until_owned(&m, "dir").await;
+    let namespace = &m.cluster.namespace;
+    // The fake namespace knows no delegated `mkdir`.
+    namespace.inner.lock().unwrap().gives_estates = false;
     m.run(|root| {
-        for name in ["dir/tree/a", "dir/tree/b", "dir/tree/c", "dir/tree/d"] {
+        fs::create_dir(root.join("dir")).unwrap();
+        for name in ["tree/a", "tree/b", "tree/c", "tree/d"] {
             fs::create_dir_all(root.join(name)).unwrap();
             File::create_new(root.join(name).join("file")).unwrap();
         }
     })
     .await;
-    let namespace = &m.cluster.namespace;
+    namespace.inner.lock().unwrap().gives_estates = true;
+    until_owned(&m, "dir").await;
     *namespace.refused.lock().unwrap() = Some((FsRequest::adds_to_state, Status::Fs(FsError::NoSpace)));
     namespace.report_free_percent(2).await;
     m.run(|root| {
@@ -73,16 +76,16 @@ async fn full_namespace_rejects_delegated_creates_and_takes_removals() {
             File::create_new(dir.join("new")).map(drop),
             fs::create_dir(dir.join("new")),
             std::os::unix::fs::symlink("target", dir.join("new")),
-            fs::hard_link(dir.join("tree/a/file"), dir.join("new")),
+            fs::hard_link(dir.join("first-0"), dir.join("new")),
         ];
         for created in creates {
             assert_eq!(Errno::from_io_error(&created.unwrap_err()), Some(Errno::NOSPC));
         }
     })
     .await;
-    let existing = m.client.create_path(b"dir/tree/a/file", 0o600, read_write()).await.unwrap();
+    let existing = m.client.create_path(b"dir/first-0", 0o600, read_write()).await.unwrap();
     m.client.release(existing).await.unwrap();
-    m.run(|root| fs::remove_dir_all(root.join("dir")).unwrap()).await;
+    m.run(|root| fs::remove_dir_all(root.join("tree")).unwrap()).await;
     m.end().await;
 }
 

@@ -272,8 +272,13 @@ impl Cluster {
 
     /// Adds one more brick and registers it.
     pub async fn join(&mut self) -> BrickId {
+        self.join_on("host").await
+    }
+
+    /// The same on another host.
+    pub async fn join_on(&mut self, host: &str) -> BrickId {
         let id = self.bricks.len() as u32;
-        let registration = self.make_brick(id).await;
+        let registration = BrickRegistration { host: host.to_owned(), ..self.make_brick(id).await };
         let (store, node, host, endpoint) =
             (registration.store, registration.node, registration.host.clone(), registration.endpoint);
         let new = NewBrick { store, node, host, endpoint };

@@ -7,13 +7,13 @@ use namespace::command::{Command, Op, Outcome};
 use namespace::fsck::scan::{verify, verify_in_pages};
 use namespace::store::db::Db;
 use namespace::store::records::{BackLink, TreeUsage, UserUsage, encode};
-use namespace::store::{Changes, Read, Write, keys};
+use namespace::store::{Changes, Read, Write, identity, keys};
 use namespace::txn::load;
 use wire::id::{DirCookie, Ino};
 use wire::meta::*;
 use wire::version::{Added, SCALED_UPKEEP};
 
-use crate::harness::{ROOT, World, name, new};
+use crate::harness::{CLUSTER, ROOT, World, name, new};
 use crate::heap;
 use crate::repair::{Tree, tree};
 
@@ -108,6 +108,7 @@ fn create(world: &mut World<Db>, requests: impl Iterator<Item = FsRequest>) -> V
 fn memory_of_a_repair(inodes: usize) -> u64 {
     const PAGE_INODES: usize = 50;
     let dir = tempfile::tempdir().unwrap();
+    identity::claim(dir.path(), CLUSTER).unwrap();
     let db = Arc::new(Db::open(dir.path()).unwrap());
     let mut world = World::over(db.clone());
     world.op(Op::RaiseVersion(Added(SCALED_UPKEEP))).unwrap();

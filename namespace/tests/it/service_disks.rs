@@ -93,18 +93,15 @@ async fn slow_brick_is_named_and_then_replaced() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn order_for_a_host_applies_to_all_its_bricks_or_to_none() {
-    let cluster = Cluster::new(3, quick).await;
-    let map = cluster.map().await;
-    let drain = |brick: u32, drain| Order::DrainHost {
-        host: map.bricks[&BrickId(brick)].host.clone(),
-        drain,
-        force: false,
-    };
+    // Two bricks are on `host`. The third is alone on its own.
+    let mut cluster = Cluster::new(2, quick).await;
+    let third = cluster.join_on("other").await;
+    let drain = |host: &str, drain| Order::DrainHost { host: host.to_owned(), drain, force: true };
     let draining = async || cluster.status().await.desired.draining;
-    assert_eq!(order(&cluster, drain(0, true)).await, Ok(ClusterReply::Done));
-    assert!(matches!(order(&cluster, drain(1, true)).await, Ok(ClusterReply::Rejected(_))));
-    assert_eq!(draining().await, BTreeSet::from([BrickId(0)]));
-    assert_eq!(order(&cluster, drain(0, false)).await, Ok(ClusterReply::Done));
+    assert_eq!(order(&cluster, drain("other", true)).await, Ok(ClusterReply::Done));
+    assert_eq!(draining().await, BTreeSet::from([third]));
+    assert_eq!(order(&cluster, drain("other", false)).await, Ok(ClusterReply::Done));
+    assert!(matches!(order(&cluster, drain("host", true)).await, Ok(ClusterReply::Rejected(_))));
     assert_eq!(draining().await, BTreeSet::new());
 
     let unknown = Order::Maintenance { host: "nowhere".to_owned(), on: true };
@@ -112,13 +109,13 @@ async fn order_for_a_host_applies_to_all_its_bricks_or_to_none() {
     let never = Order::Background(BackgroundRate::Limited { bytes_per_second: 0 });
     assert_eq!(order(&cluster, never).await, Err(Status::Malformed));
 
-    let maintenance = Order::Maintenance { host: map.bricks[&BrickId(0)].host.clone(), on: true };
+    let maintenance = Order::Maintenance { host: "other".to_owned(), on: true };
     assert_eq!(order(&cluster, maintenance).await, Ok(ClusterReply::Done));
     assert_eq!(cluster.status().await.desired.maintenance.len(), 1);
-    assert_eq!(order(&cluster, drain(0, true)).await, Ok(ClusterReply::Done));
+    assert_eq!(order(&cluster, drain("other", true)).await, Ok(ClusterReply::Done));
     until("the brick is removed", async || {
         cluster.finish_resyncs().await;
-        let remove = ClusterRequest::RemoveBrick { brick: BrickId(0), force: false };
+        let remove = ClusterRequest::RemoveBrick { brick: third, force: false };
         (cluster.request(remove).await == Ok(ClusterReply::Done)).then_some(())
     })
     .await;

@@ -17,6 +17,7 @@ const SERVERS: u32 = 12;
 const DISKS: u32 = 12;
 const DISK_BYTES: u64 = 18_000_000_000_000;
 
+#[derive(Clone)]
 struct Department {
     map: ClusterMap,
     desired: DesiredState,
@@ -128,34 +129,40 @@ impl Department {
 }
 
 #[test]
-fn department_repairs_a_lost_disk_at_88_percent() {
-    for copies in [2, 3] {
-        let mut site = Department::build(copies);
+fn department_repairs_lost_disks_and_servers() {
+    // The soak tier adds three copies.
+    let most_copies = if std::env::var_os("BRICKYARD_FULL_SIZE").is_some() { 3 } else { 2 };
+    for copies in 2..=most_copies {
+        let site = Department::build(copies);
         assert!(wire::codec::encode(&site.map).unwrap().len() < (wire::meta::MAX_MAP_BYTES / 8) as usize);
-        site.fill(88);
-        site.rebalance_if_uneven();
-        assert_eq!(too_full_to_repair(&site.map, &site.desired, &site.facts()), []);
-        // The disks are the first, one of the second server, and the last.
-        for disk in [0, DISKS, SERVERS * DISKS - 1] {
-            let damage = site.map.chains_of(BrickId(disk)).count();
-            site.lose([disk]);
-            assert_eq!(site.settle(), (damage, Vec::new()), "{copies} copies, disk {disk}");
-            assert!(is_settled(&site.map));
-            site.assert_even();
-        }
-        // The data of a whole server does not fit. The repair uses the space that there is, and reports the rest.
-        site.lose(5 * DISKS..6 * DISKS);
-        let (copied, stuck) = site.settle();
-        assert!(copied > 0 && !stuck.is_empty(), "{copied} copied");
-        assert!(stuck.iter().all(|(_, why)| matches!(why, RepairObstacle::NoSpace { .. })), "{stuck:?}");
-        assert!(site.map.chains.values().all(|chain| chain.head().is_some()));
-        site.assert_even();
+        lose_disks_at_88_percent(site.clone());
+        lose_a_server_at_80_percent(site);
     }
 }
 
-#[test]
-fn department_repairs_a_lost_server_at_80_percent_and_warns_when_it_is_too_full() {
-    let mut site = Department::build(2);
+fn lose_disks_at_88_percent(mut site: Department) {
+    site.fill(88);
+    site.rebalance_if_uneven();
+    assert_eq!(too_full_to_repair(&site.map, &site.desired, &site.facts()), []);
+    // The disks are the first, one of the second server, and the last.
+    for disk in [0, DISKS, SERVERS * DISKS - 1] {
+        let damage = site.map.chains_of(BrickId(disk)).count();
+        site.lose([disk]);
+        assert_eq!(site.settle(), (damage, Vec::new()), "{} copies, disk {disk}", site.map.replicas);
+        assert!(is_settled(&site.map));
+        site.assert_even();
+    }
+    // The data of a whole server does not fit. The repair uses the space that there is, and reports the rest.
+    site.lose(5 * DISKS..6 * DISKS);
+    let (copied, stuck) = site.settle();
+    assert!(copied > 0 && !stuck.is_empty(), "{copied} copied");
+    assert!(stuck.iter().all(|(_, why)| matches!(why, RepairObstacle::NoSpace { .. })), "{stuck:?}");
+    assert!(site.map.chains.values().all(|chain| chain.head().is_some()));
+    site.assert_even();
+}
+
+/// The planner also warns when the disks are too full for a repair.
+fn lose_a_server_at_80_percent(mut site: Department) {
     site.fill(80);
     site.lose(0..DISKS);
     assert_eq!(site.settle().1, []);

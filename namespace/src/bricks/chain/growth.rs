@@ -12,7 +12,7 @@
 //! 4. Growth stops at [`MAX_CHAINS_PER_BRICK`] chains for each brick. Bricks that join later get their share through
 //!    moved replicas ([`super::plan`], `number_of_chains_stays_bounded`).
 //! 5. Large bricks get that many from the start. A repair needs space for a whole chain on one brick, so small chains let
-//!    it work on fuller disks (`department_repairs_a_lost_disk_at_88_percent`).
+//!    it work on fuller disks (`department_repairs_lost_disks_and_servers`).
 
 use std::collections::{BTreeMap, BTreeSet};
 

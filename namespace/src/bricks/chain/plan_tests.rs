@@ -526,12 +526,14 @@ fn returning_brick_cancels_its_replacement() {
         super::died(chain, &[BrickId(1)]);
         super::join(chain, BrickId(2));
         super::returned(chain, BrickId(1));
+        // The returning brick lacks only the latest writes, so its resync ends first.
+        let epoch = chain.epoch;
+        super::sync_done(chain, epoch, BrickId(1)).unwrap();
         let known = facts(&map);
         assert_eq!(settle(&mut map, &desired(), &known), 0);
-        let chain = map.chains.get_mut(&id).unwrap();
-        assert_eq!(chain.head(), Some(BrickId(0)));
-        assert_eq!(chain.members.len(), 2);
+        assert_eq!(members(&map, id), BTreeSet::from([0, 1]));
 
+        let chain = map.chains.get_mut(&id).unwrap();
         chain.members = [0, 1].map(|b| Replica { brick: BrickId(b), state: ReplicaState::Serving }).into();
         super::join(chain, BrickId(2));
         let leaves = ChainStep::Leave { chain: id, epoch: chain.epoch, brick: BrickId(2) };
