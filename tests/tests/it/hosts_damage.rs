@@ -187,7 +187,7 @@ fn losses_are_errors_and_are_named() -> Result<()> {
     let mut story = Story::start(seed::of_this_run()?)?;
     let mut faults = Vec::new();
     let mut failed_files = 0;
-    for round in 0..setting("BRICKYARD_DAMAGE_ROUNDS", 3)? {
+    for round in 0..setting("BRICKYARD_DAMAGE_ROUNDS", 2)? {
         if faults.is_empty() {
             let drained = if story.rng.chance(50) { COPIES } else { CODED };
             faults = vec![

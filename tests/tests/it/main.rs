@@ -4,6 +4,7 @@
 //! local directory too (`BRICKYARD_TEST_DIR`), which proves the tests; the others need the product.
 
 mod acls;
+mod background;
 mod backup;
 mod bad_input;
 mod classes;
