@@ -35,7 +35,7 @@ fn commands_name_what_their_work_waits_for() -> Result<()> {
     cluster.each(&["brick background resume", "brick drain 3 --wait"])?;
     cluster.json("class apply --cold", Some(&dir))?;
     ensure!(cluster.files_by_pool(&dir)?.get("archive") == Some(&1), "the file is not converted");
-    ensure!(uncached::read(&dir.join("file"))? == content, "the file has other bytes");
+    ensure!(uncached::read(dir.join("file"))? == content, "the file has other bytes");
 
     let host = cluster.status_json()?["bricks"][0]["host"].as_str().context("no host")?.to_owned();
     let maintenance =
