@@ -218,6 +218,10 @@ fn a_damaged_block_waits_for_a_copy_out_of_reach() -> Result<()> {
     model[600_020..600_030].copy_from_slice(b"0123456789");
     ensure!(uncached::read(&path)? == model, "the file reads wrong");
     cluster.wait_whole(LIMIT)?;
+    // The reader may have used the other copy before the repair.
+    wait::until_true("both blocks are repaired", LIMIT, || {
+        Ok(status::brick_sum(&cluster.status()?, "repaired_blocks")? >= 2)
+    })?;
     cluster.check(true)?;
     cluster.finish()
 }
