@@ -1,10 +1,11 @@
 //! Conversions between the kernel's types and the library's.
 
+use bytes::Bytes;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 use wire::meta::{FileKind, Name, SetTime};
 
-use super::kernel::When;
+use super::kernel::{Reply, When};
 use crate::client::{OpenOptions, SyncMode};
 use crate::error::Error;
 
@@ -50,5 +51,15 @@ pub(super) fn open_options(flags: u32) -> OpenOptions {
         truncate: flags.contains(OFlags::TRUNC),
         direct: flags.contains(OFlags::DIRECT),
         sync: if flags.intersects(OFlags::DSYNC | OFlags::SYNC) { SyncMode::Each } else { SyncMode::None },
+    }
+}
+
+/// Replies with a value or a list of names, or with its length if `size` is 0.
+pub(super) fn answer_xattr(reply: Reply, size: u32, result: Result<Bytes, Error>) {
+    match result {
+        Ok(value) if size == 0 => reply.count(value.len() as u32),
+        Ok(value) if value.len() > size as usize => reply.error(Errno::RANGE),
+        Ok(value) => reply.data(&value),
+        Err(error) => reply.error(errno(&error)),
     }
 }

@@ -18,23 +18,21 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec};
-use rustix::fs::OFlags;
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags};
 use serde::{Deserialize, Serialize};
 use wire::id::Ino;
 
 use super::convert::errno;
-use super::fs::Adapter;
-use super::kernel::{Operation, Reply, Request};
+use super::kernel::Request;
 use super::process::Process;
-use super::xattrs::answer_xattr;
+use crate::client::Client;
 use crate::client::guards::Guard;
 use crate::config::Sharing;
 use crate::locked;
 use crate::saved::{Attachments, HandoverError, Slot, entry};
 
-const GUARD: &[u8] = b"user.brickyard.lock.guard";
+pub(super) const GUARD: &[u8] = b"user.brickyard.lock.guard";
 pub(super) const WAIT: &[u8] = b"user.brickyard.lock.guard.wait";
 /// How long a thread's guards are cached, and how often a process tree is checked for survivors. The kernel does not reuse
 /// a process number within this time.
@@ -207,101 +205,54 @@ impl ProcessTrees {
     }
 }
 
-/// Whether a request changes the filesystem or confirms changes, and the handle that it uses for that.
-fn is_change(operation: &Operation<'_>) -> (bool, Option<u64>) {
-    use Operation as O;
-    match *operation {
-        O::Write { handle, .. } | O::FAllocate { handle, .. } | O::CopyRange { to: handle, .. } => {
-            (true, Some(handle))
-        }
-        O::Fsync { handle } => (true, Some(handle)),
-        O::SetAttr(set) => (true, set.handle),
-        O::Open { flags } => (OFlags::from_bits_retain(flags) & OFlags::RWMODE != OFlags::RDONLY, None),
-        O::Create { .. } | O::TmpFile { .. } | O::MkNod { .. } | O::MkDir { .. } | O::Symlink { .. } => {
-            (true, None)
-        }
-        O::Link { .. } | O::Unlink { .. } | O::RmDir { .. } | O::Rename { .. } | O::FsyncDir { .. } => {
-            (true, None)
-        }
-        O::SetXattr { name, .. } | O::RemoveXattr { name } => (name != GUARD, None),
-        _ => (false, None),
-    }
-}
-
 /// Whether an attribute is one of this module's.
-pub(super) fn is_own(attribute: &[u8]) -> bool {
+pub(super) fn is_guard_attribute(attribute: &[u8]) -> bool {
     attribute == GUARD || attribute == WAIT
 }
 
-impl Adapter {
-    /// The guards that a request depends on: those of its process, and those of the process that opened its file.
-    pub(super) fn guards_of(&self, request: &Request<'_>) -> Vec<Arc<Guard>> {
-        if !self.process_trees.in_use.load(Ordering::Acquire) {
-            return Vec::new();
-        }
-        let (true, handle) = is_change(&request.operation) else { return Vec::new() };
-        let mut guards =
-            handle.and_then(|handle| self.files.get(handle)).map_or_else(Vec::new, |f| f.guards().to_vec());
-        for tree in self.process_trees.of(request.pid, request.uid) {
-            if !guards.iter().any(|guard| Arc::ptr_eq(guard, &tree.guard)) {
-                guards.push(tree.guard.clone());
-            }
-        }
-        guards
+impl ProcessTrees {
+    /// Whether a guard was ever set.
+    pub(super) fn are_in_use(&self) -> bool {
+        self.in_use.load(Ordering::Acquire)
     }
 
-    pub(super) fn set_guard(&self, ino: Ino, request: &Request<'_>, value: &[u8]) -> Result<(), Errno> {
-        if self.client.sharing() == Sharing::Sole {
+    /// The guards of the process behind a request, oldest first.
+    pub(super) fn guards_of(&self, request: &Request<'_>) -> Vec<Arc<Guard>> {
+        self.of(request.pid, request.uid).iter().map(|tree| tree.guard.clone()).collect()
+    }
+
+    /// Puts the process behind a request under its lock on a file.
+    pub(super) fn add(
+        self: &Arc<Self>,
+        client: &Client,
+        ino: Ino,
+        request: &Request<'_>,
+        value: &[u8],
+    ) -> Result<(), Errno> {
+        if client.sharing() == Sharing::Sole {
             // The kernel keeps the locks of an exclusive mount, and they cannot be lost or broken.
             return Err(Errno::OPNOTSUPP);
         }
         let head = Process::of(request.pid).ok_or(Errno::SRCH)?;
         let reach = Reach::parse(value, head).ok_or(Errno::INVAL)?;
-        let guard = self.client.guard(ino, &[head.pid, head.parent]).map_err(|error| errno(&error))?;
+        let guard = client.guard(ino, &[head.pid, head.parent]).map_err(|error| errno(&error))?;
         let pid = Pid::from_raw(head.pid.cast_signed()).ok_or(Errno::SRCH)?;
         let head_pidfd = rustix::process::pidfd_open(pid, PidfdFlags::empty())?;
-        let of_users = locked(&self.process_trees.state).trees.iter().filter(|tree| tree.uid != 0).count();
+        let of_users = locked(&self.state).trees.iter().filter(|tree| tree.uid != 0).count();
         if request.uid != 0 && of_users >= MOST_USER_TREES {
             return Err(Errno::NOSPC);
         }
         let tree = Arc::new(ProcessTree { guard, head, head_pidfd, uid: request.uid, reach });
-        self.client.runtime().spawn(self.process_trees.clone().forget_when_empty(Arc::downgrade(&tree)));
-        self.process_trees.in_use.store(true, Ordering::Release);
-        self.process_trees.change(|trees| trees.push(tree));
+        client.runtime().spawn(self.clone().forget_when_empty(Arc::downgrade(&tree)));
+        self.in_use.store(true, Ordering::Release);
+        self.change(|trees| trees.push(tree));
         Ok(())
     }
 
-    pub(super) fn lift_guards(&self, thread: u32) -> Result<(), Errno> {
+    /// Lifts the ended guards that a thread's process has set.
+    pub(super) fn lift(&self, thread: u32) -> Result<(), Errno> {
         let caller = Process::of(thread).ok_or(Errno::SRCH)?;
-        self.process_trees.change(|trees| trees.retain(|f| !(f.is_head(caller) && f.guard.has_ended())));
+        self.change(|trees| trees.retain(|f| !(f.is_head(caller) && f.guard.has_ended())));
         Ok(())
-    }
-
-    pub(super) fn query_guard(
-        &self,
-        ino: Ino,
-        request: &Request<'_>,
-        attribute: &[u8],
-        size: u32,
-        reply: Reply,
-    ) {
-        let mut guards =
-            self.process_trees.of(request.pid, request.uid).into_iter().map(|tree| tree.guard.clone());
-        let Some(guard) = guards.rfind(|guard| guard.ino() == ino) else { return reply.error(Errno::NODATA) };
-        if attribute == GUARD {
-            return self.spawn(reply, |client, reply| async move {
-                let left = client.guaranteed_for(&guard).await;
-                answer_xattr(reply, size, left.map(|left| left.as_millis().to_string().into()));
-            });
-        }
-        let mut ending = self.ending.subscribe();
-        let (reply, interrupted) = reply.later_unless_interrupted(self.interrupts());
-        self.client.runtime().spawn(async move {
-            reply.error(tokio::select! {
-                () = guard.until_ended() => Errno::IO,
-                () = interrupted.notified() => Errno::INTR,
-                _ = ending.wait_for(|ending| *ending) => Errno::NOTCONN,
-            });
-        });
     }
 }

@@ -15,6 +15,7 @@ mod fs;
 mod guards;
 mod handles;
 pub mod handover;
+mod handover_attributes;
 mod json;
 mod kernel;
 mod lent;
@@ -34,7 +35,6 @@ mod unprivileged;
 mod version_attribute;
 pub mod volume;
 mod writers;
-mod xattrs;
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -53,9 +53,9 @@ use wire::status::FsError;
 
 use self::check::MountPoint;
 pub use self::check::mount_that_has;
+pub use self::fs::SYNC_XATTR;
 pub use self::kernel::{watch_from, watch_position};
 use self::root::Root;
-pub use self::xattrs::SYNC_XATTR;
 use crate::client::Client;
 use crate::config::{MountConfig, MountSettings};
 use crate::error::{Error, MountProblem};
@@ -340,7 +340,7 @@ fn begin(
         .map_err(|e| failed(refusal(&e)))?;
     let point =
         MountPoint::of_mount(path).ok_or_else(|| failed("it is not in the mount table".to_owned()))?;
-    adapter.kernel.point.get_or_init(|| point.clone());
+    adapter.kernel.locate(&point.path, point.device());
     let interrupts = adapter.interrupts().clone();
     let done = move || {
         done.send_replace(true);

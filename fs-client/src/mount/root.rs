@@ -36,6 +36,11 @@ impl Root {
     }
 }
 
+/// The kernel's node id of an inode, on a mount with this root.
+pub(super) fn node_of(ino: Ino, root: Root) -> u64 {
+    if ino == root.ino { root.node() } else { ino.0 }
+}
+
 /// Replaces the connection's root at `path` with the bound root. The mount must be serving requests.
 pub(super) fn bind(path: &Path) -> io::Result<()> {
     let how = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;

@@ -1,13 +1,13 @@
 //! Delays the reply to a change until the kernel may apply it.
 //!
-//! 1. A change is recorded only when no reader holds the size. The mirror lets reads end early until then.
+//! 1. A change is recorded only when no reader holds the size. The view lets reads end early until then.
 
 use std::sync::Arc;
 use std::task::Poll;
 
 use super::POLL_PERIOD;
 use super::file::CachedFile;
-use super::mirror::{Change, Purge};
+use super::view::{Change, Purge};
 
 /// A change that has succeeded, and has no reply yet.
 #[derive(Debug)]
@@ -15,7 +15,7 @@ use super::mirror::{Change, Purge};
 pub(crate) struct PendingChange {
     file: Arc<CachedFile>,
     change: Change,
-    /// Ready when the mirror has the change, with the drop that is still to be done.
+    /// Ready when the view has the change, with the drop that is still to be done.
     purge: Poll<Option<Purge>>,
 }
 

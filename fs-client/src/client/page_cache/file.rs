@@ -16,7 +16,7 @@ use bytes::Bytes;
 use tokio::sync::{OwnedMutexGuard, RwLock, RwLockReadGuard};
 use wire::meta::Attr;
 
-use super::mirror::{Change, Mirror, Purge};
+use super::view::{Change, KernelView, Purge};
 use super::{Kernel, POLL_PERIOD, Probe, page_start};
 use crate::client::api::{Client, Reader};
 use crate::client::file::{Content, File, Inode};
@@ -39,7 +39,7 @@ pub(crate) struct CachedFile {
     client: Client,
     kernel: Arc<dyn Kernel>,
     inode: Arc<Inode>,
-    mirror: Mutex<Mirror>,
+    view: Mutex<KernelView>,
     /// Held during an update. New changes wait for it, because the kernel takes no size while one is in progress.
     turn: Arc<tokio::sync::Mutex<()>>,
     /// Shared by the requests that wait for the network, and for which the kernel may have locked a page.
@@ -62,25 +62,24 @@ impl PageRead {
 
     /// Whether these bytes may be the reply.
     fn accepts(&self, bytes: &Bytes) -> bool {
-        bytes.len() == self.len()
-            || self.file.mirror().pad(&self.range, self.range.start + bytes.len() as u64)
+        bytes.len() == self.len() || self.file.view().pad(&self.range, self.range.start + bytes.len() as u64)
     }
 }
 
 impl Drop for PageRead {
     fn drop(&mut self) {
-        self.file.mirror().end_read(&self.range, Instant::now());
+        self.file.view().end_read(&self.range, Instant::now());
     }
 }
 
 impl CachedFile {
-    pub(super) fn new(client: Client, kernel: Arc<dyn Kernel>, inode: Arc<Inode>, mirror: Mirror) -> Self {
+    pub(super) fn new(client: Client, kernel: Arc<dyn Kernel>, inode: Arc<Inode>, view: KernelView) -> Self {
         let (turn, requests, failed_writer) = Default::default();
-        Self { client, kernel, inode, mirror: Mutex::new(mirror), turn, requests, failed_writer }
+        Self { client, kernel, inode, view: Mutex::new(view), turn, requests, failed_writer }
     }
 
-    pub(super) fn mirror(&self) -> MutexGuard<'_, Mirror> {
-        locked(&self.mirror)
+    pub(super) fn view(&self) -> MutexGuard<'_, KernelView> {
+        locked(&self.view)
     }
 
     fn is_shared(&self) -> bool {
@@ -118,7 +117,7 @@ impl CachedFile {
     /// The attributes for the request that precedes a read, if the read may start at once.
     pub(crate) fn try_start_read(&self) -> Option<Attr> {
         let (attr, content) = self.client.known_content(&self.inode)?;
-        self.mirror().may_read(&content, Instant::now()).then_some(attr)
+        self.view().may_read(&content, Instant::now()).then_some(attr)
     }
 
     /// The same after any update that the read needs.
@@ -127,7 +126,7 @@ impl CachedFile {
         let deadline = begun + CORRECTION_LIMIT;
         loop {
             let (attr, content) = self.client.content(&self.inode).await?;
-            if self.mirror().may_read(&content, Instant::now()) {
+            if self.view().may_read(&content, Instant::now()) {
                 return Ok(attr);
             }
             let Some(held) = turn.take().or_else(|| self.turn.clone().try_lock_owned().ok()) else {
@@ -135,13 +134,13 @@ impl CachedFile {
                 turn = Some(self.turn.clone().lock_owned().await);
                 continue;
             };
-            if !has_locked && self.mirror().needs_lock(&content) {
+            if !has_locked && self.view().needs_lock(&content) {
                 (turn, has_locked) = (Some(self.lock_inode(held, attr.size).await), true);
                 continue;
             }
             match self.update(held, attr.size, Some(content), deadline).await? {
                 Ok(()) => {
-                    self.mirror().size_is_right(&content);
+                    self.view().size_is_right(&content);
                     return Ok(attr);
                 }
                 // The probe may have waited for a call that waited for the turn.
@@ -169,7 +168,7 @@ impl CachedFile {
 
     /// Whether a change may still raise the kernel's size past this one. The first such answer starts `call`.
     fn awaits_change(&self, size: u64, call: &mut Option<Receiver<()>>) -> bool {
-        let may_exceed = self.mirror().may_exceed(size);
+        let may_exceed = self.view().may_exceed(size);
         if may_exceed && call.get_or_insert_with(|| self.kernel.lock_inode(self.inode.ino)).try_recv().is_ok()
         {
             self.changes_have_ended();
@@ -179,7 +178,7 @@ impl CachedFile {
 
     /// Rule 3. One of the mount's own threads has the inode's lock.
     pub(crate) fn changes_have_ended(&self) {
-        self.mirror().changes_have_ended();
+        self.view().changes_have_ended();
     }
 
     /// Rule 2.
@@ -204,8 +203,8 @@ impl CachedFile {
     pub(super) fn show_or_void(&self, size: u64, may_shrink: bool) {
         let progress = self.inode.state().progress();
         let is_allowed = {
-            let mut mirror = self.mirror();
-            mirror.show(size) && (may_shrink || !mirror.would_shrink(size, progress))
+            let mut view = self.view();
+            view.show(size) && (may_shrink || !view.would_shrink(size, progress))
         };
         if !is_allowed && self.is_shared() {
             self.kernel.void_replies(self.inode.ino);
@@ -215,13 +214,13 @@ impl CachedFile {
     /// Records the size for a `stat`. Returns false if that needs [`CachedFile::show`].
     pub(crate) fn try_show(&self, size: u64) -> bool {
         let (foreign_writes, progress) = (self.foreign_writes(size), self.inode.state().progress());
-        let mut mirror = self.mirror();
+        let mut view = self.view();
         if self.is_shared() {
-            return mirror.reaches(size, foreign_writes)
-                && !mirror.would_shrink(size, progress)
-                && mirror.show(size);
+            return view.reaches(size, foreign_writes)
+                && !view.would_shrink(size, progress)
+                && view.show(size);
         }
-        mirror.show(size);
+        view.show(size);
         true
     }
 
@@ -266,9 +265,9 @@ impl CachedFile {
             content.map_or_else(|| self.foreign_writes(size), |content| content.foreign_writes);
         let has_size = {
             // A write that was in progress may have ended since.
-            let (mirror, progress) = (self.mirror(), self.inode.state().progress());
+            let (view, progress) = (self.view(), self.inode.state().progress());
             size = if foreign_writes == Some(progress.foreign_writes) { progress.size } else { size };
-            mirror.has_size(size, foreign_writes)
+            view.has_size(size, foreign_writes)
         };
         self.drop_stale_pages(size, content);
         if has_size && content.is_some() {
@@ -292,42 +291,42 @@ impl CachedFile {
 
     /// Returns the kernel's size. No reply changes the bounds meanwhile.
     fn measure(&self, probe: &dyn Probe) -> io::Result<u64> {
-        let mut mirror = self.mirror();
+        let mut view = self.view();
         self.kernel.void_replies(self.inode.ino);
         let size = probe.size()?;
-        mirror.measured(size);
+        view.measured(size);
         Ok(size)
     }
 
     /// Drops all pages if they are older than `content`, or if the kernel may not take `size` with them.
     fn drop_stale_pages(&self, size: u64, content: Option<&Content>) {
         let purge = {
-            let mut mirror = self.mirror();
-            if mirror.show(size) && content.is_none_or(|content| mirror.are_pages_current(content)) {
+            let mut view = self.view();
+            if view.show(size) && content.is_none_or(|content| view.are_pages_current(content)) {
                 return;
             }
-            mirror.purge(0, size)
+            view.purge(0, size)
         };
         self.kernel.drop_pages(self.inode.ino, 0..u64::MAX);
-        while self.mirror().is_size_held(Instant::now()) {
+        while self.view().is_size_held(Instant::now()) {
             std::thread::sleep(POLL_PERIOD);
         }
-        self.mirror().purged(purge, content);
+        self.view().purged(purge, content);
     }
 
     /// Renews the lease, and drops the pages if another client has written.
     pub(super) async fn renew(self: &Arc<Self>) -> Result<(), Error> {
-        if !self.mirror().has_pages() {
+        if !self.view().has_pages() {
             return Ok(());
         }
         let (_, content) = self.client.content(&self.inode).await?;
-        if !self.mirror().lack_foreign_writes(&content) {
+        if !self.view().lack_foreign_writes(&content) {
             return Ok(());
         }
         let _turn = self.turn.lock().await;
         self.until_unlocked().await;
         self.blocking(move |file| {
-            let size = file.mirror().allowed();
+            let size = file.view().allowed();
             file.drop_stale_pages(size, Some(&content));
         })
         .await
@@ -336,7 +335,7 @@ impl CachedFile {
     /// Records the arrival of a read into the pages.
     pub(crate) fn begin_read(self: &Arc<Self>, offset: u64, len: u32) -> PageRead {
         let range = offset..offset.saturating_add(len.into());
-        self.mirror().read_pages(range.clone());
+        self.view().read_pages(range.clone());
         PageRead { file: self.clone(), range }
     }
 
@@ -391,7 +390,7 @@ impl CachedFile {
             } else {
                 self.measure(&*probe)?;
             }
-            if self.mirror().may_pad(end) || Instant::now() >= until {
+            if self.view().may_pad(end) || Instant::now() >= until {
                 return Ok(());
             }
             std::thread::sleep(POLL_PERIOD);
@@ -401,13 +400,13 @@ impl CachedFile {
     /// Records a change, unless a reader holds the size. Returns the drop that has to precede the reply.
     pub(super) fn try_record(&self, change: Change) -> Poll<Option<Purge>> {
         let progress = self.inode.state().progress();
-        let (mut mirror, now) = (self.mirror(), Instant::now());
-        if self.is_shared() && mirror.holds(change, now) {
+        let (mut view, now) = (self.view(), Instant::now());
+        if self.is_shared() && view.holds(change, now) {
             return Poll::Pending;
         }
         // No page of an exclusive mount is dropped during a write, so a write through the pages keeps them right.
         let may_be_stale = self.is_shared() || matches!(change, Change::Direct { .. });
-        Poll::Ready(mirror.changed(change, progress, now).filter(|_| may_be_stale))
+        Poll::Ready(view.changed(change, progress, now).filter(|_| may_be_stale))
     }
 
     /// Runs that drop.
@@ -427,13 +426,13 @@ impl CachedFile {
                 self.kernel.drop_unlocked_pages(ino, range, patience);
             }
         }
-        self.mirror().purged(purge, None);
+        self.view().purged(purge, None);
     }
 
     /// Records a failed write before its reply, and drops the pages into which the kernel has copied its data.
     /// `direct_writer` is the thread of a write past the pages.
     pub(crate) fn write_failed(self: &Arc<Self>, range: Range<u64>, direct_writer: Option<u32>) {
-        self.mirror().write_failed();
+        self.view().write_failed();
         if direct_writer.is_some() {
             *locked(&self.failed_writer) = direct_writer;
         }
@@ -448,14 +447,14 @@ impl CachedFile {
 
     /// A thread's call is about to write or to truncate.
     pub(crate) fn begin_change(&self, thread: u32) {
-        self.mirror().begin_change();
+        self.view().begin_change();
         locked(&self.failed_writer).take_if(|writer| *writer == thread);
     }
 
     /// Whether a truncation is the kernel's own. After a failed direct write, the kernel truncates the file to the size
     /// that it knows. Other clients may have written past that size.
     pub(crate) fn is_cleanup(&self, thread: u32, size: u64) -> bool {
-        let sizes = self.mirror().sizes();
+        let sizes = self.view().sizes();
         locked(&self.failed_writer).take_if(|writer| *writer == thread).is_some()
             && sizes.with(size) == sizes
             && self.is_shared()

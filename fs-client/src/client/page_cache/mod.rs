@@ -2,7 +2,7 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `mirror` | what the kernel may have of one open file; it does no I/O |
+//! | `view` | what the kernel may have of one open file; it does no I/O |
 //! | `reads` | the reads in progress, which can keep the size from rising |
 //! | `file` | drops pages and corrects the size before a reply |
 //! | `change` | delays the reply to a change until the kernel may apply it |
@@ -14,8 +14,8 @@
 
 mod change;
 mod file;
-mod mirror;
 mod reads;
+mod view;
 
 use std::collections::HashMap;
 use std::io;
@@ -29,8 +29,8 @@ use wire::meta::{Attr, FileKind};
 
 pub(crate) use change::PendingChange;
 pub(crate) use file::CachedFile;
-pub(crate) use mirror::Change;
-use mirror::{Bounds, Mirror};
+pub(crate) use view::Change;
+use view::{Bounds, KernelView};
 
 use super::api::Client;
 use super::file::{ContentToken, File};
@@ -116,7 +116,7 @@ impl Table {
 pub(crate) struct PageCache {
     client: Client,
     kernel: Arc<dyn Kernel>,
-    /// Locked before a mirror, which is locked before an inode's state.
+    /// Locked before a view, which is locked before an inode's state.
     table: Mutex<Table>,
 }
 
@@ -196,25 +196,25 @@ impl PageCache {
             *handles += 1;
             let cached = cached.clone();
             drop(table);
-            return token.is_some() && cached.mirror().token() == token;
+            return token.is_some() && cached.view().token() == token;
         }
         let is_kept = table.closed.remove(&ino).is_some_and(|closed| Some(closed) == token);
         let Slot { sizes, unapplied, .. } = *table.slot(ino, Bounds::UNKNOWN);
         // A new file has no token.
         let has_pages = is_kept || (self.client.sharing() == Sharing::Sole && file.token.is_some());
-        let mirror = Mirror::opened(file.token, has_pages, sizes, file.inode.state().progress());
-        table.open.insert(ino, (self.cached_file(file, mirror.after(unapplied)), 1));
+        let view = KernelView::opened(file.token, has_pages, sizes, file.inode.state().progress());
+        table.open.insert(ino, (self.cached_file(file, view.after(unapplied)), 1));
         is_kept
     }
 
     /// Counts a handle that another process has opened. The kernel may have any pages and any size.
     pub(crate) fn adopt(&self, file: &File) {
-        let unknown = || (self.cached_file(file, Mirror::unknown()), 0);
+        let unknown = || (self.cached_file(file, KernelView::unknown()), 0);
         locked(&self.table).open.entry(file.ino()).or_insert_with(unknown).1 += 1;
     }
 
-    fn cached_file(&self, file: &File, mirror: Mirror) -> Arc<CachedFile> {
-        Arc::new(CachedFile::new(self.client.clone(), self.kernel.clone(), file.inode.clone(), mirror))
+    fn cached_file(&self, file: &File, view: KernelView) -> Arc<CachedFile> {
+        Arc::new(CachedFile::new(self.client.clone(), self.kernel.clone(), file.inode.clone(), view))
     }
 
     /// Stops counting a handle. `was_delivered` says that the kernel has had it.
@@ -222,12 +222,12 @@ impl PageCache {
         let mut table = locked(&self.table);
         let Some((file, handles)) = table.open.get_mut(&ino) else { return };
         *handles -= 1;
-        let (is_last, mut mirror) = (*handles == 0, file.mirror());
+        let (is_last, mut view) = (*handles == 0, file.view());
         if was_delivered {
-            mirror.confirm_open();
+            view.confirm_open();
         }
-        let (token, sizes, unapplied) = (mirror.token(), mirror.sizes(), mirror.unapplied_attributes());
-        drop(mirror);
+        let (token, sizes, unapplied) = (view.token(), view.sizes(), view.unapplied_attributes());
+        drop(view);
         if !is_last {
             return;
         }

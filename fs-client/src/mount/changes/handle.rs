@@ -26,11 +26,11 @@ const WAIT: Duration = Duration::from_secs(2);
 /// An open watch file.
 #[derive(Debug)]
 pub(in crate::mount) struct WatchHandle {
-    pub(super) dir: Ino,
+    pub(in crate::mount) dir: Ino,
     state: Mutex<State>,
     /// Notified when the file is closed.
-    pub(super) closed: Notify,
-    pub(super) polls: Mutex<LongPoll>,
+    pub(in crate::mount) closed: Notify,
+    pub(in crate::mount) polls: Mutex<LongPoll>,
 }
 
 #[derive(Debug)]
@@ -54,7 +54,7 @@ impl State {
 
 /// The result of a poll.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Polled {
+pub(in crate::mount) enum Polled {
     /// There is something to read, or nothing will follow.
     Ready {
         /// Nothing will follow.
@@ -68,18 +68,18 @@ pub(super) enum Polled {
 }
 
 impl WatchHandle {
-    pub(super) fn new(dir: Ino, after: JournalIndex) -> Self {
+    pub(in crate::mount) fn new(dir: Ino, after: JournalIndex) -> Self {
         let state = State { after, text: Vec::new(), ended: false, polled: None, has_lookout: false };
         Self { dir, state: Mutex::new(state), closed: Notify::new(), polls: Mutex::new(LongPoll::new(WAIT)) }
     }
 
     /// The journal position.
-    pub(super) fn after(&self) -> JournalIndex {
+    pub(in crate::mount) fn after(&self) -> JournalIndex {
         locked(&self.state).after
     }
 
     /// Moves the position, so that the next read begins after this journal entry.
-    pub(super) fn begin_after(&self, after: JournalIndex) {
+    pub(in crate::mount) fn begin_after(&self, after: JournalIndex) {
         let mut state = locked(&self.state);
         state.after = after;
         state.text.clear();
@@ -87,7 +87,7 @@ impl WatchHandle {
     }
 
     /// Adds the events that were fetched from position `asked`. It ignores them if the position has moved since.
-    pub(super) fn absorb(&self, asked: JournalIndex, told: &Changes) {
+    pub(in crate::mount) fn absorb(&self, asked: JournalIndex, told: &Changes) {
         let mut state = locked(&self.state);
         if state.after != asked || state.ended {
             return;
@@ -99,7 +99,7 @@ impl WatchHandle {
 
     /// Passes up to `room` unread bytes to `give`, or no bytes at the end. `give` returns whether its reply was
     /// delivered. Returns whether the handle was ready.
-    pub(super) fn give(&self, room: usize, give: impl FnOnce(&[u8]) -> bool) -> bool {
+    pub(in crate::mount) fn give(&self, room: usize, give: impl FnOnce(&[u8]) -> bool) -> bool {
         let mut state = locked(&self.state);
         if !state.is_ready() {
             return false;
@@ -113,7 +113,7 @@ impl WatchHandle {
     }
 
     /// Checks for events. If there are none, it registers the poll handle `waits`.
-    pub(super) fn poll(&self, waits: Option<u64>) -> Polled {
+    pub(in crate::mount) fn poll(&self, waits: Option<u64>) -> Polled {
         let mut state = locked(&self.state);
         if state.is_ready() {
             return Polled::Ready { ended: state.ended };
@@ -125,7 +125,7 @@ impl WatchHandle {
     }
 
     /// The poll handle to wake, if events have arrived. That ends the fetching task's duty.
-    pub(super) fn lookout(&self) -> Option<u64> {
+    pub(in crate::mount) fn lookout(&self) -> Option<u64> {
         let mut state = locked(&self.state);
         if !state.is_ready() {
             return None;

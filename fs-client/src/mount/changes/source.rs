@@ -17,25 +17,25 @@ use wire::meta::{Changes, What};
 use crate::client::Client;
 use crate::config::Sharing;
 use crate::error::Error;
-use crate::mount::fs::node_of;
 use crate::mount::kernel::Notifier;
 use crate::mount::root::Root;
+use crate::mount::root::node_of;
 
 /// The longest wait for the kernel's locks. A later call, such as a write that waits for bricks, may hold one for long.
 const LOCK_WAIT: Duration = Duration::from_secs(5);
 
 /// The change events as the programs on one mount get them.
 #[derive(Debug, Clone)]
-pub(super) struct Source {
-    pub(super) client: Client,
-    pub(super) kernel: Notifier,
+pub(in crate::mount) struct Source {
+    pub(in crate::mount) client: Client,
+    pub(in crate::mount) kernel: Notifier,
     /// The mount's root directory.
-    pub(super) root: Root,
+    pub(in crate::mount) root: Root,
 }
 
 impl Source {
     /// As [`Client::watch`].
-    pub(super) async fn events(
+    pub(in crate::mount) async fn events(
         &self,
         dir: Ino,
         after: Option<JournalIndex>,

@@ -14,9 +14,9 @@ use super::caching::Validity;
 use super::changes::{self, WatchHandle};
 use super::convert::{self, errno, name};
 use super::dir::DirHandle;
-use super::guards::{self, ProcessTrees};
+use super::guards::{ProcessTrees, is_guard_attribute};
 use super::handles::Handles;
-use super::handover;
+use super::handover_attributes;
 use super::kernel::{Handler, InitOptions, Interrupts, KernelPages, Notifier, Operation, Reply, Request};
 use super::lent::Lent;
 use super::lookups::{Caller, Lookups};
@@ -27,7 +27,6 @@ use super::same_call::SameCall;
 use super::sqlite::SharedMemoryFiles;
 use super::trash::{self, InTrash};
 use super::volume::{self, ControlHandle};
-use super::xattrs::is_neither;
 use crate::client::guards::{Scope, inherit};
 use crate::client::{Client, File, PageCache, PendingChange, is_virtual};
 use crate::config::Sharing;
@@ -42,11 +41,6 @@ const FREE_INODES: u64 = 1 << 40;
 /// The first handle of a control file. Such a handle can be the destination of a copy, which comes as a request about its
 /// source. No open file may have the same number (`tests`: `control_file_is_no_way_into_an_open_file`).
 const FIRST_CONTROL_HANDLE: u64 = 1 << 63;
-
-/// The kernel's node id of an inode, on a mount with this root.
-pub(super) fn node_of(ino: Ino, root: Root) -> u64 {
-    if ino == root.ino { root.node() } else { ino.0 }
-}
 
 /// Handles the kernel's requests for one mount.
 #[derive(Debug)]
@@ -76,7 +70,7 @@ pub(crate) struct Adapter {
     /// Becomes true when the mount is about to end. Requests that could wait for ever then fail.
     pub(super) ending: watch::Sender<bool>,
     interrupts: Arc<Interrupts>,
-    pub(super) handovers: handover::Requests,
+    pub(super) handovers: handover_attributes::Requests,
 }
 
 /// Unwraps a result, or replies with its error and returns.
@@ -99,17 +93,22 @@ macro_rules! or_bad_handle {
 }
 
 // After the macros, which they use.
+mod control;
 mod data;
 mod flags;
+mod guards;
 mod locks;
 mod names;
 mod opening;
 mod private;
 mod saved;
 mod snapshots;
+mod watches;
+mod xattrs;
 
 pub(super) use saved::SavedAdapter;
-pub(super) use snapshots::hides_privileges;
+pub use xattrs::SYNC_XATTR;
+use xattrs::is_neither;
 
 fn new_inode(request: &Request<'_>, mode: u32, umask: u32) -> NewInode {
     let (mode, umask) = ((mode & 0o7777) as u16, (umask & 0o777) as u16);
@@ -172,7 +171,7 @@ impl Adapter {
             controls: Handles::starting_at(FIRST_CONTROL_HANDLE),
             ending: watch::Sender::new(false),
             interrupts,
-            handovers: handover::Requests::default(),
+            handovers: handover_attributes::Requests::default(),
         }
     }
 
@@ -426,16 +425,16 @@ impl Adapter {
             O::Flush { handle, owner } => self.flush(handle, owner, reply),
             O::GetLock(lock) => self.get_lock(lock, reply),
             O::SetLock { lock, wait } => self.set_lock(lock, wait, reply),
-            O::SetXattr { name, value, .. } if guards::is_own(name) => {
-                answer_errno(reply, self.set_guard(ino, request, value));
+            O::SetXattr { name, value, .. } if is_guard_attribute(name) => {
+                answer_errno(reply, self.process_trees.add(&self.client, ino, request, value));
             }
-            O::RemoveXattr { name } if guards::is_own(name) => {
-                answer_errno(reply, self.lift_guards(request.pid))
+            O::RemoveXattr { name } if is_guard_attribute(name) => {
+                answer_errno(reply, self.process_trees.lift(request.pid))
             }
-            O::GetXattr { name, size } if handover::is_own(name) => {
-                self.read_handover_attribute(request.uid, name, size, reply)
+            O::GetXattr { name, size } if handover_attributes::is_own(name) => {
+                self.handovers.read_attribute(&self.interrupts, request.uid, name, size, reply)
             }
-            O::GetXattr { name, size } if guards::is_own(name) => {
+            O::GetXattr { name, size } if is_guard_attribute(name) => {
                 self.query_guard(ino, request, name, size, reply)
             }
             O::SetXattr { name, flags, .. } if is_neither(flags) => {

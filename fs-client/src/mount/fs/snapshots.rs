@@ -18,10 +18,9 @@ use wire::status::FsError;
 use super::{Adapter, answer_data, answer_errno};
 use crate::client::{CAPABILITIES, Client, OpenOptions, Reader, SnapshotDir, is_virtual};
 use crate::error::Error;
-use crate::mount::convert::{self, errno, name};
+use crate::mount::convert::{self, answer_xattr, errno, name};
 use crate::mount::kernel::{Listing, OPEN_KEEP_CACHE, OPEN_NO_FLUSH, Operation, Reply, Request};
 use crate::mount::volume::User;
-use crate::mount::xattrs::answer_xattr;
 
 /// How long the kernel may cache what never changes.
 const CACHED_FOR: Duration = Duration::from_secs(3600);
@@ -31,7 +30,7 @@ const PERMISSION_BITS: u16 = 0o777;
 const MARKER: &[u8] = b"user.brickyard.snapshots";
 
 /// Rule 3.
-pub(in crate::mount) fn hides_privileges(client: &Client, ino: Ino) -> bool {
+pub(super) fn hides_privileges(client: &Client, ino: Ino) -> bool {
     is_virtual(ino) && client.origin(ino).is_none_or(|origin| !origin.view.is_raw)
 }
 

@@ -12,15 +12,13 @@
 //!    `a_failed_successor_leaves_the_old_process_serving`).
 //! 3. Only root and the mount's owner can ask for a handover (`tests`: `root_runs_only_a_program_of_its_own`).
 
-mod attributes;
 mod channel;
 mod messages;
 mod predecessor;
 mod successor;
 
-pub use attributes::{Report, inspect, request};
-pub(super) use attributes::{Requests, is_own};
 pub use messages::Origin;
 pub use successor::{Predecessor, Successor};
 
+pub use super::handover_attributes::{Report, inspect, request};
 pub use crate::saved::HandoverError;

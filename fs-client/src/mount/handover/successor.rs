@@ -171,7 +171,7 @@ impl Successor {
 
         let client = adapter.client.clone();
         client.enter_session();
-        adapter.kernel.point.get_or_init(|| point.clone());
+        adapter.kernel.locate(&point.path, point.device());
         adapter.handovers.inherit(server.take_over(request));
         adapter.wake_pollers(&server.notifier());
         server.resume(client.runtime());

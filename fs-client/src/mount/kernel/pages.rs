@@ -10,7 +10,7 @@ use std::collections::HashSet;
 use std::io;
 use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel, sync_channel};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::{Builder, JoinHandle};
@@ -27,7 +27,6 @@ use super::gate::Invalidation;
 use super::notifier::Notifier;
 use crate::client::{Kernel, Probe};
 use crate::locked;
-use crate::mount::check::MountPoint;
 use crate::mount::root::{BOUND_NAME, Root};
 use crate::mount::table;
 
@@ -44,9 +43,17 @@ const POLL_PERIOD: Duration = Duration::from_micros(200);
 pub(in crate::mount) struct KernelPages {
     /// Set before the first request.
     pub(in crate::mount) notifier: OnceLock<Notifier>,
-    pub(in crate::mount) point: OnceLock<MountPoint>,
+    point: OnceLock<Location>,
     root: Root,
     threads: OwnThreads,
+}
+
+/// Where the filesystem was mounted.
+#[derive(Debug, Clone)]
+struct Location {
+    path: PathBuf,
+    /// `major:minor`.
+    device: String,
 }
 
 /// The threads that make calls on the mount.
@@ -67,6 +74,11 @@ impl OwnThreads {
 impl KernelPages {
     pub(in crate::mount) fn new(root: Root) -> Self {
         Self { notifier: OnceLock::new(), point: OnceLock::new(), root, threads: OwnThreads::default() }
+    }
+
+    /// Records the mount point and the device number, before the first request.
+    pub(in crate::mount) fn locate(&self, path: &Path, device: &str) {
+        self.point.get_or_init(|| Location { path: path.to_owned(), device: device.to_owned() });
     }
 
     /// Whether a request comes from the mount itself. Such a request must not wait for an update.
@@ -177,21 +189,21 @@ impl Kernel for KernelPages {
 
 /// Rule 1. Opens a file, wherever the mount is now.
 fn open(
-    point: &MountPoint,
+    point: &Location,
     connection: (RawFd, Root),
     open_below: impl Fn(&OwnedFd) -> rustix::io::Result<OwnedFd>,
 ) -> io::Result<OwnedFd> {
     device::leave_descriptors()?;
     let below = |root: OwnedFd| {
         let found = statx(&root, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::empty())?;
-        if format!("{}:{}", found.stx_dev_major, found.stx_dev_minor) != point.device() {
+        if format!("{}:{}", found.stx_dev_major, found.stx_dev_minor) != point.device {
             return Err(io::Error::other("the mount has left its mount point"));
         }
         Ok(open_below(&root)?)
     };
     let at = |path: &Path| below(rustix::fs::open(path, BY_PATH, Mode::empty())?);
     at(&point.path).or_else(|error| {
-        let mut places = table::read().into_iter().filter(|listed| listed.device == point.device());
+        let mut places = table::read().into_iter().filter(|listed| listed.device == point.device);
         let moved = places.find_map(|listed| at(&listed.path).ok());
         moved.or_else(|| mount_again(connection).and_then(below).ok()).ok_or(error)
     })

@@ -16,8 +16,8 @@ use super::Lent;
 use super::names::{Cause, Loan, Obstacle, Step, Target};
 use crate::client::Borrower;
 use crate::error::Error;
-use crate::mount::fs::node_of;
 use crate::mount::kernel::StaleEntry;
+use crate::mount::root::node_of;
 
 /// The most lookups that one call sends to the namespace. It waits out the other loans.
 const MAX_LOOKUPS: u32 = 16;

@@ -38,10 +38,9 @@ use tokio::time::Instant;
 use wire::id::Ino;
 use wire::meta::{Attr, Name};
 
-use super::fs::node_of;
 use super::kernel::{KernelPages, Notifier};
 use super::lookups::Lookups;
-use super::root::Root;
+use super::root::{Root, node_of};
 use crate::client::{Borrower, Client, Cover, PageCache};
 use crate::config::Sharing;
 use crate::locked;

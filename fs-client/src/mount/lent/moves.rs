@@ -15,7 +15,7 @@ use wire::meta::{Attr, FileKind, Name};
 
 use super::Lent;
 use crate::config::Sharing;
-use crate::mount::fs::node_of;
+use crate::mount::root::node_of;
 
 /// The longest time for which a move closes a gate.
 const MOVE_LIMIT: Duration = Duration::from_secs(1);

@@ -19,7 +19,7 @@ use super::{Lent, MARGIN};
 use crate::config::Sharing;
 use crate::error::Error;
 use crate::locked;
-use crate::mount::fs::node_of;
+use crate::mount::root::node_of;
 
 /// The longest wait for the kernel to apply new permissions. It applies none during a write that extends the file.
 const REFRESH_LIMIT: Duration = Duration::from_secs(2);

@@ -18,9 +18,9 @@ use super::{AttributeLoan, Lent, MARGIN, ReplyKind};
 use crate::client::{Borrower, Cover};
 use crate::config::Sharing;
 use crate::mount::caching::Validity;
-use crate::mount::fs::node_of;
 use crate::mount::kernel::{Listing, Reply};
 use crate::mount::lookups::PendingLookup;
+use crate::mount::root::node_of;
 
 /// A name is lent when its directory and its inode have not changed for so long. Taking a name back costs more
 /// than a lookup.
@@ -131,7 +131,7 @@ impl Offer<'_> {
             return None;
         }
         let attr = self.lent.client.known_name(dir, name)?.filter(|attr| attr.ino == ino)?;
-        // The size of an open file has to pass its mirror.
+        // The size of an open file has to pass its `KernelView`.
         if self.lent.pages.show_if_closed(&attr).is_some()
             || !self.lent.client.is_at_rest(ino)
             || !self.lent.has_rights(&attr)

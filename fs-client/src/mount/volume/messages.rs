@@ -17,7 +17,7 @@ pub(in crate::mount) const CONTROL_NAME: &[u8] = &[b'%'; MAX_NAME_BYTES + 1];
 
 /// A call about the directory that has the control file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Call {
+pub(in crate::mount) enum Call {
     /// -> `Volume`
     Volume(VolumeRequest),
     /// -> `Paths`
@@ -28,23 +28,23 @@ pub(super) enum Call {
 
 /// The reply to a call that has succeeded.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Answer {
+pub(in crate::mount) enum Answer {
     Volume(VolumeReply),
     Paths(Vec<Bytes>),
     Ranges(Vec<Range<u64>>),
 }
 
 /// What a program reads from the control file after its call.
-pub(super) type Outcome = Result<Answer, VolumeError>;
+pub(in crate::mount) type Outcome = Result<Answer, VolumeError>;
 
 impl Call {
     /// Whether it needs a control file that is open for writing.
-    pub(super) fn is_change(&self) -> bool {
+    pub(in crate::mount) fn is_change(&self) -> bool {
         matches!(self, Call::Volume(request) if request.is_mutation())
     }
 
     /// The argument of the ioctl: a length of two bytes, the encoded call, and zeros. `None` if it does not fit.
-    pub(super) fn to_argument(&self) -> Option<[u8; VOLUME_CALL_BYTES]> {
+    pub(in crate::mount) fn to_argument(&self) -> Option<[u8; VOLUME_CALL_BYTES]> {
         let encoded = wire::codec::encode(self).ok()?;
         let framed = [&u16::try_from(encoded.len()).ok()?.to_le_bytes()[..], &encoded[..]].concat();
         let mut argument = [0; VOLUME_CALL_BYTES];
@@ -53,7 +53,7 @@ impl Call {
     }
 
     /// `None` if the argument is no call of this release.
-    pub(super) fn of_argument(argument: &[u8]) -> Option<Call> {
+    pub(in crate::mount) fn of_argument(argument: &[u8]) -> Option<Call> {
         let (len, rest) = argument.split_first_chunk()?;
         wire::codec::decode(rest.get(..usize::from(u16::from_le_bytes(*len)))?).ok()
     }

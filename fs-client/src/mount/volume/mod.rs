@@ -8,7 +8,7 @@
 //! | `access` | which user may make which call |
 
 mod access;
-mod control;
+pub(super) mod control;
 mod error;
 mod messages;
 
@@ -33,8 +33,8 @@ use wire::meta::volume::{
 pub(super) use access::User;
 pub(super) use control::{ControlHandle, SavedControl, controlled, look_up_control};
 pub use error::{Allowed, VolumeError};
-pub(super) use messages::CONTROL_NAME;
-use messages::{Answer, Call, Outcome};
+use messages::{Answer, Outcome};
+pub(super) use messages::{CONTROL_NAME, Call};
 
 use super::kernel::volume_call;
 use crate::client::RAW_NAME;

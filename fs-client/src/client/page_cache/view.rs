@@ -1,6 +1,6 @@
 //! What the kernel may have of one open file. It does no I/O: the caller passes in the replies and the time.
 //!
-//! The kernel ignores the size in a reply that crosses another reply, a write or a notification. The mirror therefore
+//! The kernel ignores the size in a reply that crosses another reply, a write or a notification. The view therefore
 //! keeps bounds of the kernel's size, which only a measurement narrows.
 //!
 //! 1. A read starts only with the current size and pages (`a_read_waits_for_the_size_and_the_pages`).
@@ -76,7 +76,7 @@ pub(super) struct Purge {
 }
 
 #[derive(Debug)]
-pub(super) struct Mirror {
+pub(super) struct KernelView {
     /// No page is older than this content, with `others_write`, after so many `changes`.
     pages: Option<(ContentToken, bool, u64)>,
     /// [`Progress::foreign_writes`] when the pages were last current.
@@ -107,9 +107,9 @@ pub(super) struct Mirror {
     reads: Reads,
 }
 
-impl Mirror {
-    pub(super) fn unknown() -> Mirror {
-        Mirror {
+impl KernelView {
+    pub(super) fn unknown() -> KernelView {
+        KernelView {
             pages: None,
             pages_at: None,
             changes: 0,
@@ -134,8 +134,8 @@ impl Mirror {
         has_pages: bool,
         sizes: Bounds,
         now: Progress,
-    ) -> Mirror {
-        Mirror {
+    ) -> KernelView {
+        KernelView {
             pages: token.map(|token| (token, false, 0)),
             pages_at: Some(now.foreign_writes),
             is_confirmed: has_pages,
@@ -143,7 +143,7 @@ impl Mirror {
             sizes,
             allowed: sizes.low,
             size_at: (sizes == Bounds::exactly(now.size)).then_some(now.foreign_writes),
-            ..Mirror::unknown()
+            ..KernelView::unknown()
         }
     }
 
@@ -153,8 +153,8 @@ impl Mirror {
     }
 
     /// Takes over such a change from before the first open.
-    pub(super) fn after(self, unapplied: Option<Change>) -> Mirror {
-        Mirror { unapplied, ..self }
+    pub(super) fn after(self, unapplied: Option<Change>) -> KernelView {
+        KernelView { unapplied, ..self }
     }
 
     /// The kernel has used a handle.
@@ -276,7 +276,7 @@ impl Mirror {
         self.sizes.high <= end
     }
 
-    /// Like [`Mirror::may_pad`], before such a reply to the read of `range`.
+    /// Like [`KernelView::may_pad`], before such a reply to the read of `range`.
     pub(super) fn pad(&mut self, range: &Range<u64>, end: u64) -> bool {
         let may_pad = self.may_pad(end);
         if may_pad {
@@ -416,30 +416,30 @@ mod tests {
     }
 
     /// A file of 10 bytes in version 1, which has been read.
-    fn read_file(now: Instant) -> Mirror {
-        let mut mirror =
-            Mirror::opened(Some(content(1, 10).token), false, Bounds::exactly(10), progress(1, 10));
-        assert!(mirror.may_read(&content(1, 10), now));
-        mirror.fill(page_bytes());
-        mirror
+    fn read_file(now: Instant) -> KernelView {
+        let mut view =
+            KernelView::opened(Some(content(1, 10).token), false, Bounds::exactly(10), progress(1, 10));
+        assert!(view.may_read(&content(1, 10), now));
+        view.fill(page_bytes());
+        view
     }
 
     /// Another client has truncated the file under two reads. A reader has the first page, and sleeps on the second.
     #[test]
     fn an_append_waits_for_the_reader_of_a_padded_page() {
         let (now, page) = (Instant::now(), page_bytes());
-        let mut mirror = Mirror::opened(None, true, Bounds::exactly(2 * page), progress(1, 2 * page));
+        let mut view = KernelView::opened(None, true, Bounds::exactly(2 * page), progress(1, 2 * page));
         let (first, second, append) = (0..page, page..2 * page, Change::Direct { end: page + 1 });
-        mirror.read_pages(first.clone());
-        mirror.read_pages(second.clone());
-        assert!(!mirror.pad(&first, 10));
-        mirror.measured(10);
-        assert!(mirror.pad(&first, 10));
-        mirror.end_read(&first, now);
+        view.read_pages(first.clone());
+        view.read_pages(second.clone());
+        assert!(!view.pad(&first, 10));
+        view.measured(10);
+        assert!(view.pad(&first, 10));
+        view.end_read(&first, now);
         let later = now + 10 * CHECKS_SIZE_WITHIN;
-        assert!(mirror.holds(append, later) && !mirror.holds(Change::Direct { end: 10 }, later));
-        mirror.end_read(&second, later);
-        assert!(mirror.holds(append, later) && !mirror.holds(append, later + CHECKS_SIZE_WITHIN));
+        assert!(view.holds(append, later) && !view.holds(Change::Direct { end: 10 }, later));
+        view.end_read(&second, later);
+        assert!(view.holds(append, later) && !view.holds(append, later + CHECKS_SIZE_WITHIN));
     }
 
     /// Rule 6. Another client has truncated the file. The writer waits for the page of the read that is to be padded.
@@ -452,88 +452,86 @@ mod tests {
             Change::Allocate { end: 90 },
             Change::Attributes { size: 90, truncates: false },
         ] {
-            let mut mirror = read_file(now);
-            mirror.changed(change, progress(2, 8), now);
+            let mut view = read_file(now);
+            view.changed(change, progress(2, 8), now);
             // The kernel may have had the same size before the change.
             for size in [8, 90, 8] {
-                mirror.measured(size);
-                assert!(mirror.may_exceed(8) && !mirror.may_pad(8), "{change:?}");
+                view.measured(size);
+                assert!(view.may_exceed(8) && !view.may_pad(8), "{change:?}");
             }
-            mirror.changes_have_ended();
-            assert!(!mirror.may_pad(8), "the kernel may have applied the change since the measurement");
-            mirror.measured(8);
-            assert!(mirror.may_pad(8));
+            view.changes_have_ended();
+            assert!(!view.may_pad(8), "the kernel may have applied the change since the measurement");
+            view.measured(8);
+            assert!(view.may_pad(8));
         }
     }
 
     #[test]
     fn a_correction_needs_the_lock_only_after_another_client_has_truncated_under_an_appender() {
         let now = Instant::now();
-        let mut mirror = read_file(now);
-        assert!(!mirror.needs_lock(&content(2, 5)), "nobody appends");
-        mirror.changed(Change::Direct { end: 20 }, progress(1, 20), now);
-        mirror.changed(Change::Attributes { size: 5, truncates: true }, progress(1, 5), now);
-        assert!(!mirror.needs_lock(&content(1, 5)) && !mirror.needs_lock(&content(2, 30)));
-        mirror.changes_have_ended();
-        assert!(mirror.needs_lock(&content(2, 5)));
+        let mut view = read_file(now);
+        assert!(!view.needs_lock(&content(2, 5)), "nobody appends");
+        view.changed(Change::Direct { end: 20 }, progress(1, 20), now);
+        view.changed(Change::Attributes { size: 5, truncates: true }, progress(1, 5), now);
+        assert!(!view.needs_lock(&content(1, 5)) && !view.needs_lock(&content(2, 30)));
+        view.changes_have_ended();
+        assert!(view.needs_lock(&content(2, 5)));
     }
 
     /// Rule 6. A truncation waits for the pages of a read while it holds the lock.
     #[test]
     fn only_a_call_that_has_the_lock_alone_ends_earlier_changes() {
         let now = Instant::now();
-        let mut mirror = read_file(now);
-        mirror.changed(Change::Direct { end: 90 }, progress(1, 90), now);
-        mirror.changed(Change::Direct { end: 8 }, progress(1, 90), now);
-        assert!(mirror.may_exceed(89) && mirror.unapplied_attributes().is_none());
-        mirror.changed(Change::Attributes { size: 5, truncates: true }, progress(1, 5), now);
-        let reopened = read_file(now).after(mirror.unapplied_attributes());
-        assert!([mirror, reopened].iter().all(|mirror| mirror.may_exceed(4) && !mirror.may_exceed(5)));
+        let mut view = read_file(now);
+        view.changed(Change::Direct { end: 90 }, progress(1, 90), now);
+        view.changed(Change::Direct { end: 8 }, progress(1, 90), now);
+        assert!(view.may_exceed(89) && view.unapplied_attributes().is_none());
+        view.changed(Change::Attributes { size: 5, truncates: true }, progress(1, 5), now);
+        let reopened = read_file(now).after(view.unapplied_attributes());
+        assert!([view, reopened].iter().all(|view| view.may_exceed(4) && !view.may_exceed(5)));
     }
 
     /// Rule 1.
     #[test]
     fn a_read_waits_for_the_size_and_the_pages() {
         let now = Instant::now();
-        let mut mirror = read_file(now);
-        assert!(mirror.may_read(&content(1, 10), now));
+        let mut view = read_file(now);
+        assert!(view.may_read(&content(1, 10), now));
         for next in [content(2, 10), content(3, 20), content(4, 5)] {
-            assert!(!mirror.may_read(&next, now));
-            mirror.show(next.token.size);
-            mirror.purged(mirror.purge(0, next.token.size), Some(&next));
-            assert_eq!(mirror.may_read(&next, now), next.token.size == 10, "the kernel may ignore a size");
-            mirror.measured(next.token.size);
-            assert!(mirror.may_read(&next, now));
-            mirror.fill(page_bytes());
+            assert!(!view.may_read(&next, now));
+            view.show(next.token.size);
+            view.purged(view.purge(0, next.token.size), Some(&next));
+            assert_eq!(view.may_read(&next, now), next.token.size == 10, "the kernel may ignore a size");
+            view.measured(next.token.size);
+            assert!(view.may_read(&next, now));
+            view.fill(page_bytes());
         }
     }
 
     #[test]
     fn own_writes_keep_the_size_right_until_another_client_writes() {
         let now = Instant::now();
-        let mut mirror = read_file(now);
-        mirror.changed(Change::Direct { end: 20 }, progress(1, 20), now);
-        assert!(mirror.has_size(20, Some(1)) && mirror.has_size(30, Some(1)));
-        mirror.changed(Change::Direct { end: 15 }, progress(1, 25), now);
+        let mut view = read_file(now);
+        view.changed(Change::Direct { end: 20 }, progress(1, 20), now);
+        assert!(view.has_size(20, Some(1)) && view.has_size(30, Some(1)));
+        view.changed(Change::Direct { end: 15 }, progress(1, 25), now);
         assert!(
-            !mirror.has_size(25, Some(1)),
+            !view.has_size(25, Some(1)),
             "the kernel chose the offset of this append before a correction"
         );
-        mirror.changed(Change::Direct { end: 90 }, progress(2, 90), now);
-        assert!(!mirror.has_size(90, Some(2)), "the writer may not have run yet");
+        view.changed(Change::Direct { end: 90 }, progress(2, 90), now);
+        assert!(!view.has_size(90, Some(2)), "the writer may not have run yet");
     }
 
     /// Rule 2.
     #[test]
     fn a_page_is_padded_only_past_the_largest_size() {
         let now = Instant::now();
-        let mut mirror = read_file(now);
-        assert!(
-            mirror.changed(Change::Attributes { size: 0, truncates: true }, progress(1, 0), now).is_none()
-        );
-        assert!(mirror.may_pad(10) && !mirror.may_pad(0));
-        mirror.measured(0);
-        assert!(mirror.may_pad(0));
+        let mut view = read_file(now);
+        assert!(view.changed(Change::Attributes { size: 0, truncates: true }, progress(1, 0), now).is_none());
+        assert!(view.may_pad(10) && !view.may_pad(0));
+        view.measured(0);
+        assert!(view.may_pad(0));
     }
 
     /// Rule 3.
@@ -554,22 +552,22 @@ mod tests {
             let purge = read_file(now).changed(change, file, now);
             assert_eq!(purge.map(|purge| purge.from), drops.then_some(0), "{change:?}, {file:?}");
         }
-        let mut mirror = read_file(now);
-        assert!(!mirror.show(15) && !mirror.show(15), "each reply waits");
-        mirror.purged(mirror.purge(0, 15), None);
-        assert!(mirror.show(15) && mirror.changed(append(15), progress(1, 20), now).is_none());
+        let mut view = read_file(now);
+        assert!(!view.show(15) && !view.show(15), "each reply waits");
+        view.purged(view.purge(0, 15), None);
+        assert!(view.show(15) && view.changed(append(15), progress(1, 20), now).is_none());
     }
 
     /// Rule 4.
     #[test]
     fn a_page_that_is_read_during_its_write_is_dropped() {
         let (now, page) = (Instant::now(), page_bytes());
-        let mut mirror = read_file(now);
+        let mut view = read_file(now);
         for (read, drops) in [(0..page, true), (page..2 * page, false)] {
-            mirror.begin_change();
-            mirror.read_pages(read);
+            view.begin_change();
+            view.read_pages(read);
             let purge =
-                mirror.changed(Change::Write { offset: 2, end: 5, appends: false }, progress(1, 10), now);
+                view.changed(Change::Write { offset: 2, end: 5, appends: false }, progress(1, 10), now);
             assert_eq!(purge.map(|purge| purge.from..purge.to), drops.then_some(0..5));
         }
     }
@@ -578,27 +576,24 @@ mod tests {
     #[test]
     fn only_a_correction_lowers_the_size() {
         let now = Instant::now();
-        let mut mirror = read_file(now);
-        assert!(!mirror.would_shrink(10, progress(2, 10)) && mirror.would_shrink(5, progress(2, 5)));
-        assert!(mirror.would_shrink(5, progress(1, 10)), "the reply is newer than the stored state");
-        mirror.changed(Change::Attributes { size: 5, truncates: true }, progress(1, 5), now);
-        assert!(
-            !mirror.would_shrink(5, progress(1, 5)),
-            "the kernel applies its own truncation under a lock"
-        );
+        let mut view = read_file(now);
+        assert!(!view.would_shrink(10, progress(2, 10)) && view.would_shrink(5, progress(2, 5)));
+        assert!(view.would_shrink(5, progress(1, 10)), "the reply is newer than the stored state");
+        view.changed(Change::Attributes { size: 5, truncates: true }, progress(1, 5), now);
+        assert!(!view.would_shrink(5, progress(1, 5)), "the kernel applies its own truncation under a lock");
     }
 
     #[test]
     fn an_open_keeps_only_pages_that_are_certainly_current() {
         let (now, token) = (Instant::now(), Some(content(1, 10).token));
-        let mut mirror = Mirror::opened(token, false, Bounds::exactly(10), progress(1, 10));
-        mirror.fill(page_bytes());
-        assert_eq!(mirror.token(), None, "the first open may not have dropped the old pages yet");
-        mirror.confirm_open();
-        assert_eq!(mirror.token(), token);
-        mirror.write_failed();
-        assert!(mirror.token().is_none() && !mirror.may_read(&content(1, 10), now));
-        assert!(!mirror.lack_foreign_writes(&content(1, 10)) && mirror.lack_foreign_writes(&content(2, 10)));
-        assert!(!Mirror::unknown().may_read(&content(1, 10), now));
+        let mut view = KernelView::opened(token, false, Bounds::exactly(10), progress(1, 10));
+        view.fill(page_bytes());
+        assert_eq!(view.token(), None, "the first open may not have dropped the old pages yet");
+        view.confirm_open();
+        assert_eq!(view.token(), token);
+        view.write_failed();
+        assert!(view.token().is_none() && !view.may_read(&content(1, 10), now));
+        assert!(!view.lack_foreign_writes(&content(1, 10)) && view.lack_foreign_writes(&content(2, 10)));
+        assert!(!KernelView::unknown().may_read(&content(1, 10), now));
     }
 }

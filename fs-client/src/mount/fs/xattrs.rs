@@ -9,13 +9,14 @@ use wire::id::Ino;
 use wire::meta::{ACL_ACCESS, ACL_DEFAULT, XattrMode};
 use wire::status::FsError;
 
-use super::convert::errno;
-use super::fs::{Adapter, hides_privileges};
-use super::kernel::Reply;
-use super::lookups::Caller;
-use super::{lock_attributes, quota_attributes, rollback_attribute, trash, version_attribute};
+use super::Adapter;
+use super::snapshots::hides_privileges;
 use crate::client::CAPABILITIES;
 use crate::error::Error;
+use crate::mount::convert::answer_xattr;
+use crate::mount::kernel::Reply;
+use crate::mount::lookups::Caller;
+use crate::mount::{lock_attributes, quota_attributes, rollback_attribute, trash, version_attribute};
 
 /// Reading this attribute flushes the whole mount. It stands in for `syncfs`, which the kernel does not pass on.
 pub const SYNC_XATTR: &str = "trusted.brickyard.sync";
@@ -40,16 +41,6 @@ fn is_unused_label(name: &[u8]) -> bool {
 /// Whether `setxattr` has both the create flag and the replace flag.
 pub(super) fn is_neither(flags: u32) -> bool {
     XattrFlags::from_bits_retain(flags).contains(XattrFlags::CREATE | XattrFlags::REPLACE)
-}
-
-/// Replies with a value or a list of names, or with its length if `size` is 0.
-pub(super) fn answer_xattr(reply: Reply, size: u32, result: Result<Bytes, Error>) {
-    match result {
-        Ok(value) if size == 0 => reply.count(value.len() as u32),
-        Ok(value) if value.len() > size as usize => reply.error(Errno::RANGE),
-        Ok(value) => reply.data(&value),
-        Err(error) => reply.error(errno(&error)),
-    }
 }
 
 impl Adapter {

@@ -9,7 +9,7 @@
 //! directory, and can return a reason. The kernel checks no permission for a `system.` attribute, so the mount does.
 
 use std::path::Path;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
@@ -18,9 +18,8 @@ use tokio::sync::Notify;
 use crate::error::{Error, MountProblem};
 use crate::locked;
 use crate::mount::check;
-use crate::mount::fs::Adapter;
-use crate::mount::kernel::{Reply, SavedReply};
-use crate::mount::xattrs::answer_xattr;
+use crate::mount::convert::answer_xattr;
+use crate::mount::kernel::{Interrupts, Reply, SavedReply};
 
 const PROCESS: &str = "system.brickyard.process";
 const HANDOVER: &str = "system.brickyard.handover";
@@ -100,7 +99,7 @@ fn read(mountpoint: &Path, attribute: &str) -> std::io::Result<Option<Report>> {
 }
 
 /// Whether an attribute is one of this module's.
-pub(in crate::mount) fn is_own(attribute: &[u8]) -> bool {
+pub(super) fn is_own(attribute: &[u8]) -> bool {
     attribute == PROCESS.as_bytes() || attribute == HANDOVER.as_bytes()
 }
 
@@ -117,7 +116,7 @@ enum Phase {
 
 /// The requests for a handover. One runs at a time.
 #[derive(Debug, Default)]
-pub(in crate::mount) struct Requests {
+pub(super) struct Requests {
     phase: Mutex<Phase>,
     arrived: Notify,
 }
@@ -158,7 +157,7 @@ impl Requests {
     }
 
     /// Fails the current request, and all later ones.
-    pub(in crate::mount) fn end(&self) {
+    pub(super) fn end(&self) {
         if let Phase::Requested(reply) = std::mem::replace(&mut *locked(&self.phase), Phase::Ending) {
             Report::new(true, Some(Err(ENDING))).send(REPORT_BYTES, reply);
         }
@@ -167,9 +166,11 @@ impl Requests {
 
 const ENDING: &str = "the mount is ending";
 
-impl Adapter {
-    pub(in crate::mount) fn read_handover_attribute(
+impl Requests {
+    /// Answers a user's read of one of the attributes.
+    pub(super) fn read_attribute(
         &self,
+        interrupts: &Arc<Interrupts>,
         uid: u32,
         attribute: &[u8],
         size: u32,
@@ -178,7 +179,7 @@ impl Adapter {
         if uid != 0 && uid != rustix::process::geteuid().as_raw() {
             return reply.error(Errno::PERM);
         }
-        let mut phase = locked(&self.handovers.phase);
+        let mut phase = locked(&self.phase);
         let supported = !matches!(*phase, Phase::Unsupported);
         let refusal = match *phase {
             _ if attribute == PROCESS.as_bytes() => return Report::new(supported, None).send(size, reply),
@@ -189,8 +190,8 @@ impl Adapter {
             Phase::Requested(_) => "another handover is running",
             Phase::Ending => ENDING,
             Phase::Idle => {
-                *phase = Phase::Requested(reply.later(self.interrupts()));
-                return self.handovers.arrived.notify_one();
+                *phase = Phase::Requested(reply.later(interrupts));
+                return self.arrived.notify_one();
             }
         };
         Report::new(supported, Some(Err(refusal))).send(size, reply);
