@@ -27,6 +27,7 @@ mod restore;
 mod run;
 mod volume;
 
+pub use fs::Node;
 pub use journal::{Action, Event, EventKind, Journal};
 pub use monitor::Monitor;
 pub use repository::Version;

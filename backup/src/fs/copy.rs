@@ -26,10 +26,10 @@ type Progress<'a> = &'a mut dyn FnMut(u64) -> Result<()>;
 
 /// Creates an entry with the content of `source`, which is not a directory. The name must be free.
 pub(crate) fn copy_content(source: &Node, directory: &Node, name: &OsStr) -> Result<Node> {
-    let kind = FileType::from_raw_mode(source.meta.mode());
+    let kind = source.kind();
     match kind {
         FileType::RegularFile => {
-            let from = source.open().context("cannot open the file")?;
+            let from = source.open_for_reading().context("cannot open the file")?;
             return copy_file(&from, source.meta.len(), directory, name);
         }
         FileType::Symlink => fs::symlinkat(source.link_target()?, &directory.fd, name),

@@ -28,7 +28,7 @@ impl Flags {
         if !can_have_flags(node) {
             return Ok(Flags::default());
         }
-        let flags = match fs::ioctl_getflags(node.open().context("cannot open the file")?) {
+        let flags = match fs::ioctl_getflags(node.open_for_reading().context("cannot open the file")?) {
             Err(Errno::NOTTY | Errno::NOTSUP | Errno::NOSYS | Errno::INVAL) => IFlags::empty(),
             flags => flags.context("cannot read the file flags")?,
         };
@@ -73,7 +73,7 @@ impl Flags {
     }
 
     fn set(self, node: &Node) -> Result<()> {
-        let file = node.open()?;
+        let file = node.open_for_reading()?;
         let mut flags = fs::ioctl_getflags(&file).context("cannot set the file flags")?;
         flags.set(IFlags::IMMUTABLE, self.immutable);
         flags.set(IFlags::APPEND, self.append_only);

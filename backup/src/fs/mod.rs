@@ -9,7 +9,8 @@ mod sync;
 pub(crate) use attributes::{Attributes, STAMP_XATTR};
 pub(crate) use copy::{copy_content, copy_file, create_file, fill, next_data, patch};
 pub(crate) use flags::Flags;
-pub(crate) use node::{Node, TRASH, is_trash, split};
+pub use node::Node;
+pub(crate) use node::{TRASH, is_trash, split};
 pub(crate) use sync::{Syncer, sync_unless_local};
 
 /// The most components in a path below the top of a tree. A walk holds two descriptors for each level.

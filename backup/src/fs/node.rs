@@ -3,13 +3,13 @@
 use std::ffi::{OsStr, OsString};
 use std::fs::{File, Metadata};
 use std::io::{self, ErrorKind, Read};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use rustix::fs::{self, AtFlags, Mode, OFlags, StatxAttributes, StatxFlags};
+use rustix::fs::{self, AtFlags, FileType, Mode, OFlags, StatxAttributes, StatxFlags};
 use rustix::io::Errno;
 
 /// The name of a directory that keeps removed files.
@@ -18,19 +18,31 @@ const HOLD: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC)
 
 /// An inode of any kind, with its metadata from the time it was opened.
 #[derive(Debug)]
-pub(crate) struct Node {
-    pub fd: File,
+pub struct Node {
+    pub(crate) fd: File,
+    /// The metadata from the time of the open.
     pub meta: Metadata,
 }
 
 impl Node {
+    /// Takes over an open descriptor.
     pub fn new(fd: impl Into<OwnedFd>) -> io::Result<Node> {
         let fd = File::from(fd.into());
         Ok(Node { meta: fd.metadata()?, fd })
     }
 
+    /// Opens a path below `directory`. It follows no final symbolic link, and has no effect on a device or FIFO.
+    pub fn open(directory: impl AsFd, path: impl AsRef<Path>) -> io::Result<Node> {
+        Node::new(fs::openat(directory, path.as_ref(), HOLD, Mode::empty())?)
+    }
+
+    /// Opens a directory, and follows all symbolic links on the way.
+    pub fn directory(path: &Path) -> io::Result<Node> {
+        Node::new(fs::open(path, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?)
+    }
+
     /// Opens a directory that the user named. No component may be a symbolic link.
-    pub fn open_directory(path: &Path) -> Result<Node> {
+    pub(crate) fn open_directory(path: &Path) -> Result<Node> {
         let mut node = Node::new(fs::open(if path.has_root() { "/" } else { "." }, HOLD, Mode::empty())?)?;
         let mut walked = PathBuf::new();
         for part in path {
@@ -44,19 +56,29 @@ impl Node {
         Ok(node)
     }
 
+    /// The device and inode numbers.
+    pub fn id(&self) -> (u64, u64) {
+        (self.meta.dev(), self.meta.ino())
+    }
+
+    /// The type of the inode.
+    pub fn kind(&self) -> FileType {
+        FileType::from_raw_mode(self.meta.mode())
+    }
+
     /// A path that the kernel resolves to this very inode, even if it is a symbolic link.
     pub fn handle(&self) -> PathBuf {
         format!("/proc/self/fd/{}", self.fd.as_raw_fd()).into()
     }
 
     /// The absolute path at which the inode is now.
-    pub fn real_path(&self) -> Result<PathBuf> {
+    pub(crate) fn real_path(&self) -> Result<PathBuf> {
         std::fs::read_link(self.handle()).context("cannot read /proc/self/fd; is /proc mounted?")
     }
 
     /// Whether a mount shows this inode in place of an entry of `parent`. Linux before 5.8 reveals no bind mount within
     /// one filesystem.
-    pub fn is_mounted_in(&self, parent: &Node) -> io::Result<bool> {
+    pub(crate) fn is_mounted_in(&self, parent: &Node) -> io::Result<bool> {
         if self.meta.dev() != parent.meta.dev() {
             return Ok(true);
         }
@@ -67,7 +89,7 @@ impl Node {
     }
 
     /// The entry with that name, if there is one.
-    pub fn child(&self, name: impl AsRef<OsStr>) -> io::Result<Option<Node>> {
+    pub(crate) fn child(&self, name: impl AsRef<OsStr>) -> io::Result<Option<Node>> {
         match fs::openat(&self.fd, checked(name.as_ref())?, HOLD, Mode::empty()) {
             Ok(fd) => Node::new(fd).map(Some),
             Err(Errno::NOENT | Errno::NOTDIR) => Ok(None),
@@ -76,7 +98,7 @@ impl Node {
     }
 
     /// The inode at a relative path, if there is one. The empty path names this node.
-    pub fn find(&self, path: &Path) -> io::Result<Option<Node>> {
+    pub(crate) fn find(&self, path: &Path) -> io::Result<Option<Node>> {
         let mut node = Node::new(self.fd.try_clone()?)?;
         for name in path {
             let Some(child) = node.child(name)? else { return Ok(None) };
@@ -86,13 +108,13 @@ impl Node {
     }
 
     /// The inode at a relative path, which must exist.
-    pub fn get(&self, path: impl AsRef<Path>) -> Result<Node> {
+    pub(crate) fn get(&self, path: impl AsRef<Path>) -> Result<Node> {
         let path = path.as_ref();
         self.find(path)?.with_context(|| format!("{path:?} is missing"))
     }
 
     /// Opens a subdirectory. A missing one is created with mode 0700.
-    pub fn ensure_directory(&self, name: impl AsRef<OsStr>) -> Result<Node> {
+    pub(crate) fn ensure_directory(&self, name: impl AsRef<OsStr>) -> Result<Node> {
         let name = checked(name.as_ref())?;
         match fs::mkdirat(&self.fd, name, Mode::RWXU) {
             Ok(()) | Err(Errno::EXIST) => {}
@@ -104,13 +126,13 @@ impl Node {
     }
 
     /// Creates a regular file with mode 0600. The name must be free.
-    pub fn create(&self, name: impl AsRef<OsStr>) -> io::Result<File> {
+    pub(crate) fn create(&self, name: impl AsRef<OsStr>) -> io::Result<File> {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
         Ok(fs::openat(&self.fd, checked(name.as_ref())?, flags, Mode::RUSR | Mode::WUSR)?.into())
     }
 
     /// Opens a regular file or a directory for reading.
-    pub fn open(&self) -> io::Result<File> {
+    pub fn open_for_reading(&self) -> io::Result<File> {
         if !self.meta.is_file() && !self.meta.is_dir() {
             return Err(io::Error::new(ErrorKind::InvalidInput, "not a regular file"));
         }
@@ -118,34 +140,40 @@ impl Node {
     }
 
     /// The content of a file in this directory, if there is one.
-    pub fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
+    pub(crate) fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
         let Some(node) = self.child(name)? else { return Ok(None) };
         let mut content = Vec::new();
-        node.open()?.read_to_end(&mut content)?;
+        node.open_for_reading()?.read_to_end(&mut content)?;
         Ok(Some(content))
     }
 
+    /// The names in a directory.
     pub fn names(&self) -> io::Result<Vec<OsString>> {
         std::fs::read_dir(self.handle())?.map(|entry| Ok(entry?.file_name())).collect()
     }
 
-    pub fn link_target(&self) -> io::Result<OsString> {
+    pub(crate) fn link_target(&self) -> io::Result<OsString> {
         Ok(OsString::from_vec(fs::readlinkat(&self.fd, "", Vec::new())?.into_bytes()))
     }
 
     /// Gives this inode another name.
-    pub fn link_into(&self, directory: &Node, name: impl AsRef<OsStr>) -> io::Result<()> {
+    pub(crate) fn link_into(&self, directory: &Node, name: impl AsRef<OsStr>) -> io::Result<()> {
         // The flag applies to the handle only. The kernel does not go on to the target of a symbolic link.
         let name = checked(name.as_ref())?;
         Ok(fs::linkat(fs::CWD, self.handle(), &directory.fd, name, AtFlags::SYMLINK_FOLLOW)?)
     }
 
-    pub fn rename(&self, name: impl AsRef<OsStr>, to: &Node, new_name: impl AsRef<OsStr>) -> io::Result<()> {
+    pub(crate) fn rename(
+        &self,
+        name: impl AsRef<OsStr>,
+        to: &Node,
+        new_name: impl AsRef<OsStr>,
+    ) -> io::Result<()> {
         Ok(fs::renameat(&self.fd, checked(name.as_ref())?, &to.fd, checked(new_name.as_ref())?)?)
     }
 
     /// Lets the owner change a directory, or move it to another parent. Root needs no such permission.
-    pub fn make_writable(&self) -> io::Result<()> {
+    pub(crate) fn make_writable(&self) -> io::Result<()> {
         let mode = Mode::from_raw_mode(self.meta.mode());
         if self.meta.is_dir() && !mode.contains(Mode::RWXU) && !rustix::process::geteuid().is_root() {
             fs::chmod(self.handle(), mode | Mode::RWXU)?;
@@ -154,7 +182,7 @@ impl Node {
     }
 
     /// Removes an entry and everything below it. A missing entry is not an error.
-    pub fn remove(&self, name: impl AsRef<OsStr>) -> io::Result<()> {
+    pub(crate) fn remove(&self, name: impl AsRef<OsStr>) -> io::Result<()> {
         let Some(node) = self.child(&name)? else { return Ok(()) };
         let mut flags = AtFlags::empty();
         if node.meta.is_dir() {
@@ -163,6 +191,12 @@ impl Node {
             flags = AtFlags::REMOVEDIR;
         }
         Ok(fs::unlinkat(&self.fd, name.as_ref(), flags)?)
+    }
+}
+
+impl AsFd for Node {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.fd.as_fd()
     }
 }
 

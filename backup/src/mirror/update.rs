@@ -282,7 +282,7 @@ impl Update<'_> {
         let Some(ranges) = self.stale_ranges(inode, &pair)? else {
             return self.set_attributes(slot.path, &copy, &attributes);
         };
-        let (from, file) = (original.open()?, File::options().write(true).open(copy.handle())?);
+        let (from, file) = (original.open_for_reading()?, File::options().write(true).open(copy.handle())?);
         let patched = fs::patch(&from, &file, &ranges, &mut |bytes| self.count(bytes));
         let attributes = match &patched {
             Ok(()) => attributes,
@@ -301,7 +301,7 @@ impl Update<'_> {
         let previous =
             self.goal.since.context("there is no last copy")?.target.old_root.get(&pair.old_path)?;
         ranges.push(file.metadata()?.len()..previous.meta.len());
-        fs::patch(&previous.open()?, file, &union(ranges), &mut |_| Ok(()))?;
+        fs::patch(&previous.open_for_reading()?, file, &union(ranges), &mut |_| Ok(()))?;
         Attributes::of_source(&previous)
     }
 
@@ -343,7 +343,7 @@ impl Update<'_> {
         let (directory, name) =
             pool.as_ref().map_or((slot.parent, slot.name), |pool| (pool, OsStr::new(REPLACEMENT)));
         remove(directory, name)?;
-        let (from, size) = (original.open()?, original.meta.len());
+        let (from, size) = (original.open_for_reading()?, original.meta.len());
         let copy =
             fs::create_file(directory, name, |to| fs::fill(&from, to, size, &mut |bytes| self.count(bytes)))?;
         if has_previous {

@@ -154,7 +154,9 @@ impl<'a> Comparison<'a> {
             Some("the symbolic links differ")
         } else if ours.is_file() && ours.len() != theirs.len() {
             Some("the sizes differ")
-        } else if ours.is_file() && !self.has_same_bytes([original.open()?, copy.open()?], ours.len())? {
+        } else if ours.is_file()
+            && !self.has_same_bytes([original.open_for_reading()?, copy.open_for_reading()?], ours.len())?
+        {
             Some("the contents differ")
         } else {
             None

@@ -51,7 +51,7 @@ pub(crate) struct Repository {
 impl Repository {
     /// Locks a backup. With `initial`, an empty directory becomes a backup with that state.
     pub fn open(root: Node, initial: Option<State>) -> Result<Repository> {
-        let lock = root.open()?;
+        let lock = root.open_for_reading()?;
         match fs::flock(&lock, FlockOperation::NonBlockingLockExclusive) {
             Err(Errno::WOULDBLOCK) => bail!("another backup or restore is using it"),
             locked => locked.context("cannot lock it")?,
@@ -128,7 +128,7 @@ impl Repository {
         self.sync()?;
         monitor.checkpoint()?;
         incoming.rename(state::FILE, &self.root, state::FILE)?;
-        self.root.open()?.sync_all()?;
+        self.root.open_for_reading()?.sync_all()?;
         self.state = next;
         monitor.checkpoint()?;
         Ok(self.root.remove(INCOMING)?)

@@ -88,6 +88,7 @@ impl PlanWriter {
 
 /// Streams the plan in a directory.
 pub(crate) fn read_plan(directory: &Node) -> Result<impl Iterator<Item = Result<Step>> + use<>> {
-    let steps = serde_json::Deserializer::from_reader(BufReader::new(directory.get(FILE)?.open()?));
+    let steps =
+        serde_json::Deserializer::from_reader(BufReader::new(directory.get(FILE)?.open_for_reading()?));
     Ok(steps.into_iter().map(|step| step.context("cannot read changes.jsonl")))
 }

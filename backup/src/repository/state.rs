@@ -106,7 +106,7 @@ impl State {
             writeln!(file, "{text}")?;
             file.sync_all()?;
             directory.rename(TEMPORARY, directory, FILE)?;
-            directory.open()?.sync_all()
+            directory.open_for_reading()?.sync_all()
         };
         store().context("cannot write state.json")
     }

@@ -36,7 +36,7 @@ pub(super) fn write(
         ensure!(parent.child(name)?.is_none(), IN_USE);
         copy_content(&top.node, parent, name)?
     };
-    let syncer = Syncer::new(target.open().or_else(|_| parent.open())?)?;
+    let syncer = Syncer::new(target.open_for_reading().or_else(|_| parent.open_for_reading())?)?;
     let mut writer = Writer {
         view,
         top,

@@ -71,7 +71,7 @@ pub(super) fn position(journal: &dyn Journal, source: &Node) -> Result<Position>
 /// The end of the journal, once it has every change that the source has shown. A mount shows its own operations before
 /// it sends them, and an `fsync` of any directory sends them all.
 pub(super) fn newest(journal: &dyn Journal, source: &Node) -> Result<u64> {
-    source.open().and_then(|directory| directory.sync_all()).context("cannot flush the mount")?;
+    source.open_for_reading().and_then(|directory| directory.sync_all()).context("cannot flush the mount")?;
     journal.newest()
 }
 

@@ -46,7 +46,7 @@ impl Staging {
         // Without stamps every regular file would fail, so one clear error is better.
         fs::setxattr(files.handle(), STAMP_XATTR, b"", XattrFlags::empty())
             .context("the filesystem of the backup does not store extended attributes")?;
-        let needs_fsync = Syncer::new(files.open()?)?.needs_fsync_of_files();
+        let needs_fsync = Syncer::new(files.open_for_reading()?)?.needs_fsync_of_files();
         Ok(Staging { files, links, overflow: HashMap::new(), needs_fsync, is_scan, next: 0 })
     }
 
@@ -179,8 +179,8 @@ fn new_copy(source: &Node, delta: Option<Delta>, directory: &Node, name: &OsStr)
     };
     let mut read_bytes = 0;
     let copy = create_file(directory, name, |to| {
-        fill(&previous.open()?, to, previous.meta.len().min(source.meta.len()), &mut |_| Ok(()))?;
-        patch(&source.open()?, to, &ranges, &mut |bytes| {
+        fill(&previous.open_for_reading()?, to, previous.meta.len().min(source.meta.len()), &mut |_| Ok(()))?;
+        patch(&source.open_for_reading()?, to, &ranges, &mut |bytes| {
             read_bytes += bytes;
             Ok(())
         })

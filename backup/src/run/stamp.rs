@@ -96,7 +96,8 @@ pub(super) fn has_same_data(source: &Node, copy: &Node, attributes: &Attributes)
     if !is_candidate {
         return Ok(false);
     }
-    let (mut source, mut copy) = (BufReader::with_capacity(BUFFER_BYTES, source.open()?), copy.open()?);
+    let (mut source, mut copy) =
+        (BufReader::with_capacity(BUFFER_BYTES, source.open_for_reading()?), copy.open_for_reading()?);
     let mut found = Vec::new();
     loop {
         let expected = source.fill_buf()?;

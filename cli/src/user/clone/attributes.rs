@@ -3,12 +3,11 @@
 use std::os::unix::fs::MetadataExt;
 
 use anyhow::{Context, Result};
+use backup::Node;
 use rustix::fs::{self, AtFlags, CWD, Gid, Mode, Timespec, Timestamps, Uid, XattrFlags};
 use rustix::io::Errno;
 use rustix::process::geteuid;
 use wire::meta::{ACL_ACCESS, ACL_DEFAULT};
-
-use super::node::Node;
 
 /// Linux limits a value, and a list of names, to this size.
 const MAX_XATTR_BYTES: usize = 64 << 10;
@@ -21,14 +20,14 @@ pub(super) fn copy(source: &Node, copy: &Node) -> Result<()> {
     copy_xattrs(source, copy)?;
     if !source.meta.is_symlink() {
         let mode = Mode::from_raw_mode(source.meta.mode()) - dropped;
-        fs::chmod(copy.path(), mode).context("cannot set the mode")?;
+        fs::chmod(copy.handle(), mode).context("cannot set the mode")?;
     }
     let meta = &source.meta;
     let times = Timestamps {
         last_access: Timespec { tv_sec: meta.atime(), tv_nsec: meta.atime_nsec() },
         last_modification: Timespec { tv_sec: meta.mtime(), tv_nsec: meta.mtime_nsec() },
     };
-    fs::utimensat(CWD, copy.path(), &times, AtFlags::empty()).context("cannot set the times")
+    fs::utimensat(CWD, copy.handle(), &times, AtFlags::empty()).context("cannot set the times")
 }
 
 /// Returns the set-ID bits that the copy must not get, because they would stand for another owner or group.
@@ -38,7 +37,7 @@ fn copy_owner(source: &Node, copy: &Node) -> Result<Mode, Errno> {
         return Ok(Mode::empty());
     }
     change_owner(geteuid().is_root(), uid == copy.meta.uid(), |with_user| {
-        fs::chown(copy.path(), with_user.then(|| Uid::from_raw(uid)), Some(Gid::from_raw(gid)))
+        fs::chown(copy.handle(), with_user.then(|| Uid::from_raw(uid)), Some(Gid::from_raw(gid)))
     })
 }
 
@@ -62,7 +61,8 @@ fn change_owner(
 
 fn xattr_names(node: &Node) -> Result<Vec<Vec<u8>>> {
     let mut list = vec![0; MAX_XATTR_BYTES];
-    let length = fs::listxattr(node.path(), &mut list[..]).context("cannot list the extended attributes")?;
+    let length =
+        fs::listxattr(node.handle(), &mut list[..]).context("cannot list the extended attributes")?;
     let names = list[..length].split(|byte| *byte == 0);
     Ok(names.filter(|name| !name.is_empty() && !name.starts_with(SETTINGS)).map(<[u8]>::to_vec).collect())
 }
@@ -75,14 +75,14 @@ fn copy_xattrs(source: &Node, copy: &Node) -> Result<()> {
     let mut names = xattr_names(source)?;
     // The copy may have inherited ACLs from its new directory.
     for name in xattr_names(copy)?.iter().filter(|name| is_acl(name) && !names.contains(name)) {
-        fs::removexattr(copy.path(), name.as_slice()).context("cannot remove an inherited ACL")?;
+        fs::removexattr(copy.handle(), name.as_slice()).context("cannot remove an inherited ACL")?;
     }
     // An ACL can take away the write permission that the other attributes need.
     names.sort_by_key(|name| is_acl(name));
     let mut value = vec![0; MAX_XATTR_BYTES];
     for name in names {
-        let copied = fs::getxattr(source.path(), name.as_slice(), &mut value[..]).and_then(|length| {
-            fs::setxattr(copy.path(), name.as_slice(), &value[..length], XattrFlags::empty())
+        let copied = fs::getxattr(source.handle(), name.as_slice(), &mut value[..]).and_then(|length| {
+            fs::setxattr(copy.handle(), name.as_slice(), &value[..length], XattrFlags::empty())
         });
         match copied {
             // The attribute was removed after the listing.

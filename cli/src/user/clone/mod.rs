@@ -3,7 +3,6 @@
 //! This file checks the arguments. [`tree`] makes the copy, and [`attributes`] gives it the source's metadata.
 
 mod attributes;
-mod node;
 mod tree;
 
 use std::ffi::{OsStr, OsString};
@@ -17,7 +16,7 @@ use clap::Args;
 use rustix::fs::{CWD, IFlags, Mode, ioctl_getflags};
 
 use super::volume::shown;
-pub(super) use node::Node;
+pub(super) use backup::Node;
 
 /// Options of `brickyard clone`.
 #[derive(Debug, Clone, Args)]
@@ -87,7 +86,7 @@ pub(super) fn create(
 
 /// Makes all earlier metadata operations of the mount durable, by an `fsync` of a directory or of an entry in it.
 pub(super) fn sync(parent: &Node, name: &OsStr) -> std::io::Result<()> {
-    parent.read().or_else(|_| Node::open(parent, name)?.read())?.sync_all()
+    parent.open_for_reading().or_else(|_| Node::open(parent, name)?.open_for_reading())?.sync_all()
 }
 
 /// The directory and the last name of a path.
@@ -113,7 +112,9 @@ fn target(options: &CloneOptions, source: &Node) -> Result<(PathBuf, OsString)> 
 
 /// Whether a directory has the flag of `chattr +a`. A user who cannot read the directory cannot find out.
 fn is_append_only(directory: &Node) -> bool {
-    directory.read().is_ok_and(|file| ioctl_getflags(file).is_ok_and(|flags| flags.contains(IFlags::APPEND)))
+    directory
+        .open_for_reading()
+        .is_ok_and(|file| ioctl_getflags(file).is_ok_and(|flags| flags.contains(IFlags::APPEND)))
 }
 
 /// Whether `directory` is `top` or lies below it. [`tree`] catches the cases that an unsearchable ancestor hides.

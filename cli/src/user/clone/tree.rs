@@ -13,11 +13,11 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use anyhow::{Context, Result, bail, ensure};
+use backup::Node;
 use rustix::fs::{self, AtFlags, FileType, Mode, OFlags, RenameFlags, SeekFrom};
 use rustix::io::{Errno, retry_on_intr};
 use wire::chunk::BLOCK_BYTES;
 
-use super::node::Node;
 use super::{attributes, shown};
 use crate::term::errors;
 
@@ -103,9 +103,9 @@ fn clone_leaf(source: &Node, parent: &Node, name: &OsStr) -> Result<()> {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
     let temporary = OsString::from(format!(".brickyard-clone-{}-{now:x}", std::process::id()));
     let filled = if source.meta.is_file() {
-        let from = source.read()?;
+        let from = source.open_for_reading()?;
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-        let copy = Node::of(fs::openat(parent, &temporary, flags, Mode::RUSR | Mode::WUSR)?.into())?;
+        let copy = Node::new(fs::openat(parent, &temporary, flags, Mode::RUSR | Mode::WUSR)?)?;
         fill_file((source, &from), &copy).inspect_err(|_| {
             // The removal may move the file to the trash, where its data would still take space.
             let _ = fs::ftruncate(&copy, 0);
