@@ -1,6 +1,6 @@
 //! Incremental backups of a directory tree, with dated versions as plain files, and [mirrors](mirror) of a volume.
 //!
-//! [`backup`] has two phases. The first compares the source with the mirror, stages new files and writes a plan. It
+//! [`backup`] has two phases. The first compares the source with `current/`, stages new files and writes a plan. It
 //! changes no version. The second applies the plan, and can be repeated after a crash. The applied plan is also the
 //! record from which [`restore()`] reconstructs the previous version. The two phases are one *pass*. A run makes further
 //! passes over the entries that were moved meanwhile. [`backup_snapshot`] reads a snapshot of a [`Volume`] instead.

@@ -1,4 +1,4 @@
-//! Applies a committed plan to the mirror. Each step detects that it was done before, so a crash repeats the whole plan.
+//! Applies a committed plan to `current/`. Each step detects that it was done before, so a crash repeats the whole plan.
 
 use std::path::Path;
 
@@ -9,7 +9,7 @@ use super::{CURRENT, FILES, Overflow, PARTIAL, VERSIONS, Version};
 use crate::Monitor;
 use crate::fs::{Node, split};
 
-/// `previous` is the version that the mirror held before the plan. `overflow` is the table after it.
+/// `previous` is the version that `current/` held before the plan. `overflow` is the table after it.
 pub(super) fn plan(
     root: &Node,
     incoming: &Node,
@@ -19,11 +19,13 @@ pub(super) fn plan(
 ) -> Result<()> {
     let open = |version: Version| root.ensure_directory(VERSIONS)?.ensure_directory(version.to_string());
     let previous = previous.map(open).transpose()?;
-    let mirror = Mirror { current: root.get(CURRENT)?, incoming, previous: previous.as_ref(), overflow };
+    let current = Current { root: root.get(CURRENT)?, incoming, previous: previous.as_ref(), overflow };
     for step in read_plan(incoming)? {
         monitor.checkpoint()?;
         let step = step?;
-        mirror.apply(&step).with_context(|| format!("cannot update {:?} in the mirror", step.path()))?;
+        current
+            .apply(&step)
+            .with_context(|| format!("cannot update {:?} in the newest version", step.path()))?;
     }
     let Some(previous) = &previous else { return Ok(()) };
     for name in [PARTIAL, plan::FILE] {
@@ -36,14 +38,14 @@ pub(super) fn plan(
     Ok(())
 }
 
-struct Mirror<'a> {
-    current: Node,
+struct Current<'a> {
+    root: Node,
     incoming: &'a Node,
     previous: Option<&'a Node>,
     overflow: &'a Overflow,
 }
 
-impl Mirror<'_> {
+impl Current<'_> {
     fn apply(&self, step: &Step) -> Result<()> {
         let path = step.path();
         match step {
@@ -54,7 +56,7 @@ impl Mirror<'_> {
                 self.writable(parent)?.ensure_directory(name).map(drop)
             }
             Step::OldAttributes { .. } => Ok(()),
-            Step::SetAttributes { attributes, .. } => match attributes.store(&self.current.get(path)?) {
+            Step::SetAttributes { attributes, .. } => match attributes.store(&self.root.get(path)?) {
                 // The table has the attributes that the directory cannot hold.
                 Err(_) if self.overflow.get(path).is_some() => Ok(()),
                 stored => stored,
@@ -64,7 +66,7 @@ impl Mirror<'_> {
 
     fn remove(&self, path: &Path) -> Result<()> {
         let (parent, name) = split(path)?;
-        let previous = self.previous.context("the mirror has an entry before the first backup")?;
+        let previous = self.previous.context("the newest version has an entry before the first backup")?;
         let files = previous.ensure_directory(FILES)?;
         let saved = parent.iter().try_fold(files, |directory, name| directory.ensure_directory(name))?;
         if saved.child(name)?.is_none() {
@@ -87,7 +89,7 @@ impl Mirror<'_> {
 
     /// A directory that a step changes. A later step of the plan sets its mode.
     fn writable(&self, path: &Path) -> Result<Node> {
-        let directory = self.current.get(path)?;
+        let directory = self.root.get(path)?;
         directory.make_writable()?;
         Ok(directory)
     }

@@ -1,4 +1,4 @@
-//! The paths of each source inode in the mirror, other than directories.
+//! The paths of each source inode in `current/`, other than directories.
 //!
 //! The journal reports a change under one hard link only. The index supplies the others. It can also list paths that an
 //! inode no longer has, which costs one needless comparison each. One file covers a range of inode numbers, so a lookup

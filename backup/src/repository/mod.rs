@@ -26,7 +26,7 @@ pub use version::Version;
 use crate::Monitor;
 use crate::fs::{Node, Syncer, sync_unless_local};
 
-/// The mirror of the newest version.
+/// The newest version, as a plain tree.
 pub(crate) const CURRENT: &str = "current";
 /// One directory for each older version.
 pub(crate) const VERSIONS: &str = "versions";

@@ -1,7 +1,7 @@
-//! The attributes of those entries of the mirror whose copies cannot hold them.
+//! The attributes of those entries of `current/` whose copies cannot hold them.
 //!
 //! Brickyard allows an extended attribute of 64 KiB, and ext4 about 4 KiB for all of an inode's. The table is part of
-//! the state, so it changes with the mirror. A plan records the rows that it drops, for the previous version.
+//! the state, so it changes with `current/`. A plan records the rows that it drops, for the previous version.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -24,7 +24,7 @@ impl Overflow {
         self.0.get(&path.into())
     }
 
-    /// The attributes of the mirror's entry at `path`, which is `copy`.
+    /// The attributes of the entry of `current/` at `path`, which is `copy`.
     pub fn attributes(&self, path: &Path, copy: &Node) -> Result<Attributes> {
         self.get(path).cloned().map_or_else(|| Attributes::of_copy(copy), Ok)
     }

@@ -13,7 +13,7 @@ use crate::fs::{Attributes, Node, sync_unless_local};
 pub(super) const FILE: &str = "changes.jsonl";
 const STAGED_PER_DIRECTORY: u64 = 4096;
 
-/// A change to the mirror. An entry is replaced by a `Remove` and then an `Add` or a `MakeDirectory`.
+/// A change to `current/`. An entry is replaced by a `Remove` and then an `Add` or a `MakeDirectory`.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "step", rename_all = "snake_case")]
 pub(crate) enum Step {
@@ -21,7 +21,7 @@ pub(crate) enum Step {
     Remove {
         path: Bytes,
     },
-    /// Moves the staged file with that number into the mirror.
+    /// Moves the staged file with that number into `current/`.
     Add {
         path: Bytes,
         staged: u64,

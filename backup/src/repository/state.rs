@@ -23,13 +23,13 @@ pub(crate) struct State {
     pub source: Bytes,
     /// Unknown until a run has had a journal.
     pub cluster: Option<String>,
-    /// The version in the mirror. `None` until the first run has finished.
+    /// The version in `current/`. `None` until the first run has finished.
     pub newest: Option<Version>,
     /// `None` if the next run must scan.
     pub position: Option<Position>,
     /// The paths that the last run could not copy, and the mount points that it has met.
     pub retry: Vec<Bytes>,
-    /// The attributes that the copies in the mirror cannot hold.
+    /// The attributes that the copies in `current/` cannot hold.
     #[serde(default, skip_serializing_if = "Overflow::is_empty")]
     pub overflow: Overflow,
     /// Set from the first run that has tried to take a snapshot.
@@ -42,13 +42,13 @@ pub(crate) struct State {
 pub(crate) struct Series {
     /// The tag of their holds.
     pub tag: String,
-    /// The name of the snapshot that the mirror was copied from. `None` if the next run must scan.
+    /// The name of the snapshot that `current/` was copied from. `None` if the next run must scan.
     pub newest: Option<String>,
     /// The inode number of the source directory in that snapshot.
     pub source_inode: u64,
 }
 
-/// The last event of the journal that the mirror reflects.
+/// The last event of the journal that `current/` reflects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Position {
     pub index: u64,

@@ -12,8 +12,8 @@ use anyhow::{Context, Result};
 use crate::fs::{Attributes, Node, split};
 use crate::repository::{CURRENT, FILES, Overflow, Step, VERSIONS, Version, read_plan};
 
-/// The [`Entry::last_run`] of an entry that is still in the mirror.
-const IN_MIRROR: usize = usize::MAX;
+/// The [`Entry::last_run`] of an entry that is still in `current/`.
+const IN_CURRENT: usize = usize::MAX;
 
 pub(super) struct View<'a> {
     root: &'a Node,
@@ -39,7 +39,7 @@ enum Change {
 pub(super) struct Entry {
     pub path: PathBuf,
     pub node: Node,
-    /// The run that moved the entry out of the mirror. Later runs concern another entry of the same path.
+    /// The run that moved the entry out of `current/`. Later runs concern another entry of the same path.
     last_run: usize,
 }
 
@@ -88,7 +88,7 @@ impl<'a> View<'a> {
     }
 
     pub fn find(&self, path: &Path) -> Result<Option<Entry>> {
-        let mut entry = Entry { path: PathBuf::new(), node: self.root.get(CURRENT)?, last_run: IN_MIRROR };
+        let mut entry = Entry { path: PathBuf::new(), node: self.root.get(CURRENT)?, last_run: IN_CURRENT };
         for name in path {
             let Some(child) = self.child(&entry, name)? else { return Ok(None) };
             entry = child;
@@ -119,7 +119,7 @@ impl<'a> View<'a> {
     pub fn attributes(&self, entry: &Entry) -> Result<Attributes> {
         match self.directories.get(&entry.path).and_then(|history| history.attributes.as_ref()) {
             Some((run, attributes)) if *run <= entry.last_run => Ok(attributes.clone()),
-            _ if entry.last_run == IN_MIRROR => self.overflow.attributes(&entry.path, &entry.node),
+            _ if entry.last_run == IN_CURRENT => self.overflow.attributes(&entry.path, &entry.node),
             _ => Attributes::of_copy(&entry.node),
         }
     }

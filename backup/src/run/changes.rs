@@ -35,7 +35,7 @@ pub enum ScanReason {
     JournalIncomplete,
     /// The previous run read no snapshot, had too many failures to list, or its snapshot was deleted.
     NoSnapshot,
-    /// The previous run did not list its mount points, so the mirror can lack the entries that they hid.
+    /// The previous run did not list its mount points, so `current/` can lack the entries that they hid.
     OlderRelease,
 }
 
@@ -55,7 +55,7 @@ impl fmt::Display for ScanReason {
 }
 
 pub(super) enum Changes {
-    /// The paths that can differ from the mirror, and the index without their inodes.
+    /// The paths that can differ from `current/`, and the index without their inodes.
     Known(Selection, Box<Index>),
     Unknown(ScanReason),
 }

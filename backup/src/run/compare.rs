@@ -1,4 +1,4 @@
-//! Compares the selected part of the source with the mirror, and writes the plan. It does not change the mirror.
+//! Compares the selected part of the source with `current/`, and writes the plan. It does not change `current/`.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -13,7 +13,7 @@ use super::listings::Listings;
 use super::selection::Selection;
 use super::source::{self, Found, child};
 use super::staging::Staging;
-use super::stamp::Mirror;
+use super::stamp::Current;
 use crate::Monitor;
 use crate::encoding::Bytes;
 use crate::fs::{Attributes, MAX_DEPTH, Node};
@@ -56,7 +56,7 @@ type Attempt = Result<Result<()>>;
 /// One pass. An error that a method returns ends the run.
 pub(super) struct Comparison<'a> {
     source: &'a Node,
-    mirror: Mirror<'a>,
+    current: Current<'a>,
     monitor: &'a mut dyn Monitor,
     outcome: &'a mut Outcome,
     index: Index,
@@ -68,7 +68,7 @@ pub(super) struct Comparison<'a> {
 
 impl<'a> Comparison<'a> {
     pub fn new(
-        (source, mirror): (&'a Node, Mirror<'a>),
+        (source, current): (&'a Node, Current<'a>),
         incoming: &Node,
         index: Index,
         outcome: &'a mut Outcome,
@@ -77,27 +77,27 @@ impl<'a> Comparison<'a> {
         let (staging, plan) = (Staging::new(incoming, index.is_rebuilt())?, PlanWriter::create(incoming)?);
         Ok(Comparison {
             source,
-            mirror,
+            current,
             monitor,
             outcome,
             index,
             staging,
             plan,
-            overflow: mirror.overflow.clone(),
+            overflow: current.overflow.clone(),
         })
     }
 
     /// Returns the overflow table that belongs to the plan.
     pub fn run(mut self, selection: &Selection) -> Result<Overflow> {
         let top = self.source.get("")?;
-        self.directory(Path::new(""), &top, Some(self.mirror.root), selection)?
+        self.directory(Path::new(""), &top, Some(self.current.root), selection)?
             .context("cannot back up the directory")?;
         self.index.flush()?;
         self.plan.finish()?;
         Ok(self.overflow)
     }
 
-    /// `old` is the entry at the same path in the mirror.
+    /// `old` is the entry at the same path in `current/`.
     fn directory(
         &mut self,
         path: &Path,
@@ -105,8 +105,8 @@ impl<'a> Comparison<'a> {
         old: Option<&Node>,
         selection: &Selection,
     ) -> Attempt {
-        let mirror = old.filter(|old| old.meta.is_dir());
-        let selection = if mirror.is_some() { selection } else { &Selection::Subtree };
+        let copy = old.filter(|old| old.meta.is_dir());
+        let selection = if copy.is_some() { selection } else { &Selection::Subtree };
         let mut names: BTreeSet<OsString> = match selection {
             Selection::Subtree => match self.outcome.listings.list(path, source) {
                 Ok(names) => names.into_iter().collect(),
@@ -119,8 +119,7 @@ impl<'a> Comparison<'a> {
             Err(error) => return Ok(Err(error).context("cannot list the directory")),
         };
         names.extend(disks.keys().cloned());
-        let old_attributes =
-            mirror.map(|mirror| self.mirror.overflow.attributes(path, mirror)).transpose()?;
+        let old_attributes = copy.map(|copy| self.current.overflow.attributes(path, copy)).transpose()?;
         let attributes = match Attributes::of_source(source) {
             Ok(attributes) => attributes,
             Err(error) => {
@@ -128,17 +127,17 @@ impl<'a> Comparison<'a> {
                 old_attributes.clone().map_or_else(|| Attributes::private(source), Ok)?
             }
         };
-        match (mirror, selection) {
+        match (copy, selection) {
             (None, _) => {
                 self.remove(path, old)?;
                 self.plan.push(&Step::MakeDirectory { path: path.into() })?;
             }
-            (Some(mirror), Selection::Subtree) => names.extend(mirror.names()?),
+            (Some(copy), Selection::Subtree) => names.extend(copy.names()?),
             (Some(_), Selection::Entries(_)) => {}
         }
         let steps_before = self.plan.steps();
         for name in names {
-            self.entry(&path.join(&name), source, mirror, &name, selection.below(&name), disks.get(&name))?;
+            self.entry(&path.join(&name), source, copy, &name, selection.below(&name), disks.get(&name))?;
         }
         let has_changed = old_attributes.as_ref() != Some(&attributes);
         if has_changed {
@@ -158,14 +157,14 @@ impl<'a> Comparison<'a> {
         &mut self,
         path: &Path,
         parent: &Node,
-        mirror: Option<&Node>,
+        parent_copy: Option<&Node>,
         name: &OsStr,
         selection: &Selection,
         disk: Option<&Disk>,
     ) -> Result<()> {
         self.monitor.checkpoint()?;
         self.outcome.examined += 1;
-        let old = mirror.map_or(Ok(None), |mirror| mirror.child(name))?;
+        let old = parent_copy.map_or(Ok(None), |copy| copy.child(name))?;
         let mut attempts = 0;
         loop {
             let (source, selection) = match source::examine(parent, name) {
@@ -206,7 +205,7 @@ impl<'a> Comparison<'a> {
             return Ok(torn);
         }
         let comparable = old.filter(|_| !matches!(disk, Some(Disk::Snapshot(_))));
-        let is_equal = match comparable.map_or(Ok(false), |old| self.mirror.is_copy_of(source, path, old)) {
+        let is_equal = match comparable.map_or(Ok(false), |old| self.current.is_copy_of(source, path, old)) {
             Ok(is_equal) => is_equal,
             Err(error) => return Ok(Err(error)),
         };
@@ -226,7 +225,7 @@ impl<'a> Comparison<'a> {
         if let Some((position, _)) = shared {
             known.swap(0, position);
         }
-        let staged = match self.staging.stage(source, path, self.mirror, &known, disk) {
+        let staged = match self.staging.stage(source, path, self.current, &known, disk) {
             Ok(staged) => staged,
             Err(error) => return Ok(Err(error)),
         };
@@ -253,8 +252,8 @@ impl<'a> Comparison<'a> {
             return Ok(None);
         }
         for (position, path) in known.iter().enumerate() {
-            if let Some(copy) = self.mirror.root.find(path)?
-                && self.mirror.is_copy_of(source, path, &copy)?
+            if let Some(copy) = self.current.root.find(path)?
+                && self.current.is_copy_of(source, path, &copy)?
                 && !source::has_left(source::find(self.source, path), source)
             {
                 return Ok(Some((position, copy.meta.ino())));
@@ -265,8 +264,8 @@ impl<'a> Comparison<'a> {
 
     fn remove(&mut self, path: &Path, old: Option<&Node>) -> Result<()> {
         let Some(old) = old else { return Ok(()) };
-        if old.meta.is_dir() || self.mirror.overflow.get(path).is_some() {
-            let attributes = self.mirror.overflow.attributes(path, old)?;
+        if old.meta.is_dir() || self.current.overflow.get(path).is_some() {
+            let attributes = self.current.overflow.attributes(path, old)?;
             self.plan.push(&Step::OldAttributes { path: path.into(), attributes })?;
             self.overflow.set(path, None);
         }

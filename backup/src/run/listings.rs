@@ -32,10 +32,10 @@ impl Listings {
     }
 
     /// The entries that have come or gone since their directories were listed, if one of them can be older than the run.
-    pub fn missed(&mut self, top: &Node, mirror: &Node, started: SystemTime) -> Result<Option<Missed>> {
+    pub fn missed(&mut self, top: &Node, current: &Node, started: SystemTime) -> Result<Option<Missed>> {
         let (mut missed, mut is_needed) = (Missed::default(), false);
         for path in Vec::from_iter(self.0.keys().cloned()) {
-            let differences = match self.differences(top, mirror, &path) {
+            let differences = match self.differences(top, current, &path) {
                 // A pass has reported such a directory, or has copied it before it was closed.
                 Err(error) if is_denied(&error) => continue,
                 found => found.with_context(|| format!("cannot list {path:?} again"))?,
@@ -53,11 +53,11 @@ impl Listings {
         Ok(is_needed.then_some(missed))
     }
 
-    /// The names in one directory that stand for another inode than in the mirror, each with its present inode.
+    /// The names in one directory that stand for another inode than in `current/`, each with its present inode.
     fn differences(
         &mut self,
         top: &Node,
-        mirror: &Node,
+        current: &Node,
         path: &Path,
     ) -> Result<Vec<(PathBuf, Option<Metadata>)>> {
         // The listing of the parent reveals a directory that has left its path.
@@ -67,7 +67,7 @@ impl Listings {
         if self.0.get(path) == Some(&state(&directory.meta)) {
             return Ok(Vec::new());
         }
-        let Some(copy) = mirror.find(path)?.filter(|copy| copy.meta.is_dir()) else { return Ok(Vec::new()) };
+        let Some(copy) = current.find(path)?.filter(|copy| copy.meta.is_dir()) else { return Ok(Vec::new()) };
         let names = source::unless_deleted(self.list(path, &directory).map(Some))?.unwrap_or_default();
         let mut differences = Vec::new();
         for name in names.into_iter().chain(copy.names()?).collect::<BTreeSet<_>>() {

@@ -26,7 +26,7 @@ use changes::Changes;
 use compare::{Comparison, Outcome};
 use moves::Moves;
 use selection::Selection;
-use stamp::Mirror;
+use stamp::Current;
 
 /// The most passes of a run. The run reports the entries that still move during the last one.
 const MAX_PASSES: u32 = 6;
@@ -57,7 +57,7 @@ pub struct BackupReport {
     pub unfinished_mirror: Option<String>,
     /// Why the run scanned the tree. `None` if it used the journal or a diff.
     pub scan: Option<ScanReason>,
-    /// Entries compared with the mirror.
+    /// Entries compared with `current/`.
     pub examined: u64,
     /// Files copied from the source.
     pub copied: u64,
@@ -99,9 +99,9 @@ pub fn backup(
         let mut next = repository.state.clone();
         let version = Version::after(next.newest, options.now)?;
         let overflow = &repository.state.overflow;
-        let mirror = Mirror { root: &current, overflow, compares_flags: options.full, changes: None };
+        let newest = Current { root: &current, overflow, compares_flags: options.full, changes: None };
         next.overflow =
-            Comparison::new((&source, mirror), &incoming, index, &mut outcome, monitor)?.run(&selection)?;
+            Comparison::new((&source, newest), &incoming, index, &mut outcome, monitor)?.run(&selection)?;
         next.cluster = cluster.clone().or(next.cluster);
         next.newest = Some(version);
         // A further pass follows only moves, so the position stays at the start of the run.

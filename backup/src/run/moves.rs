@@ -23,7 +23,7 @@ use crate::{Action, Event, Journal};
 pub(super) struct Missed {
     /// The old and new paths of moved entries.
     pub paths: BTreeSet<PathBuf>,
-    /// The new paths of those that the mirror may have under no path.
+    /// The new paths of those that `current/` may have under no path.
     pub at_risk: BTreeSet<PathBuf>,
 }
 
@@ -63,17 +63,17 @@ impl<'a> Moves<'a> {
     pub fn missed(
         &mut self,
         selection: &Selection,
-        mirror: &Node,
+        current: &Node,
         listings: &mut Listings,
     ) -> Result<Option<Missed>> {
         let Some((journal, after)) = self.journal else {
-            return listings.missed(self.source, mirror, self.started);
+            return listings.missed(self.source, current, self.started);
         };
         let Some(events) = self.read(journal, after)? else {
             // The journal has dropped events of this run. Only the listings of a scan can stand in for them.
             self.journal = None;
             if matches!(selection, Selection::Subtree) {
-                return listings.missed(self.source, mirror, self.started);
+                return listings.missed(self.source, current, self.started);
             }
             let top = BTreeSet::from([PathBuf::new()]);
             return Ok(Some(Missed { paths: top.clone(), at_risk: top }));
@@ -125,7 +125,7 @@ impl<'a> Moves<'a> {
         let mut moved: HashSet<u64> = arrivals.map(|(event, _)| event.inode).collect();
         events.retain(|(event, place)| {
             let is_kept = moved.contains(&event.inode);
-            // The mirror may have the entry below a deleted directory. That deletion is a later event, and is kept too.
+            // `current/` may have the entry below a deleted directory. That deletion is a later event, and is kept too.
             if is_kept && matches!(place, Place::Unknown) {
                 moved.insert(event.directory);
             }

@@ -3,7 +3,7 @@
 //! The backup holds the snapshot of its newest version. The next run compares only the paths in the diff since that
 //! snapshot, and reads only the changed ranges of a file. It needs one pass, because nothing moves.
 //!
-//! 1. The state names a snapshot only if the mirror was copied from it. A run that lacks this snapshot scans the tree.
+//! 1. The state names a snapshot only if `current/` was copied from it. A run that lacks this snapshot scans the tree.
 //! 2. The state has the tag of the holds before the first one exists. A later run therefore releases the snapshot of
 //!    an interrupted one (`a_killed_backup_leaves_no_snapshot`).
 //! 3. A version of a mirror's target shows no part of an unfinished run of that mirror
@@ -19,7 +19,7 @@ use anyhow::{Context, Result};
 
 use super::compare::{Comparison, Outcome};
 use super::selection::Selection;
-use super::stamp::{self, Mirror};
+use super::stamp::{self, Current};
 use super::{BackupOptions, BackupReport, ScanReason, begin, finish};
 use crate::Monitor;
 use crate::fs::Node;
@@ -80,10 +80,10 @@ pub fn backup_snapshot(
     let (mut next, mut outcome) = (state.clone(), Outcome::default());
     let version = Version::after(next.newest, options.now)?;
     let (current, overflow) = (root.get(CURRENT)?, &state.overflow);
-    let mirror =
-        Mirror { root: &current, overflow, compares_flags: options.full, changes: changes.as_ref().ok() };
+    let compared =
+        Current { root: &current, overflow, compares_flags: options.full, changes: changes.as_ref().ok() };
     next.overflow =
-        Comparison::new((&source, mirror), &incoming, index, &mut outcome, monitor)?.run(&selection)?;
+        Comparison::new((&source, compared), &incoming, index, &mut outcome, monitor)?.run(&selection)?;
     let newest = outcome.lists_all_failures().then(|| snapshot.name.clone());
     let series = Series { newest, source_inode: source.meta.ino(), ..series };
     (next.cluster, next.newest, next.position) = (cluster.or(next.cluster), Some(version), None);
@@ -169,15 +169,15 @@ pub(super) struct Delta {
 }
 
 impl Delta {
-    /// `known` are the paths at which the mirror may have the copy.
-    pub fn find(source: &Node, mirror: Mirror<'_>, known: &[impl AsRef<Path>]) -> Result<Option<Delta>> {
+    /// `known` are the paths at which `current/` may have the copy.
+    pub fn find(source: &Node, current: Current<'_>, known: &[impl AsRef<Path>]) -> Result<Option<Delta>> {
         let inode = source.meta.ino();
-        let Some(changes) = mirror.changes.filter(|_| source.meta.is_file()) else { return Ok(None) };
+        let Some(changes) = current.changes.filter(|_| source.meta.is_file()) else { return Ok(None) };
         let Some(change) = changes.diff.changed.get(&inode) else { return Ok(None) };
         let previous = changes.old_root.get(&change.old_path)?;
         for path in known {
             // The copy is older if the previous run has failed on it.
-            if let Some(copy) = mirror.root.find(path.as_ref())?
+            if let Some(copy) = current.root.find(path.as_ref())?
                 && stamp::is_stamped_with(&copy, &previous)?
             {
                 return Ok(Some(Delta { copy, ranges: changes.ranges(inode)?.unwrap_or_default() }));

@@ -1,4 +1,4 @@
-//! Prepares the files of a new version outside the mirror.
+//! Prepares the files of a new version outside `current/`.
 //!
 //! A copy is never changed once it is made, so several paths and versions can share it by hard links.
 
@@ -13,7 +13,7 @@ use rustix::fs::{self, XattrFlags};
 
 use super::disks::Disk;
 use super::snapshots::Delta;
-use super::stamp::{Mirror, has_same_data, is_still_copy, snapshot_stamp, stamp};
+use super::stamp::{Current, has_same_data, is_still_copy, snapshot_stamp, stamp};
 use crate::fs::{Attributes, Node, STAMP_XATTR, Syncer, copy_content, copy_file, create_file, fill, patch};
 use crate::repository::{FILES, staged_place};
 
@@ -50,12 +50,12 @@ impl Staging {
         Ok(Staging { files, links, overflow: HashMap::new(), needs_fsync, is_scan, next: 0 })
     }
 
-    /// Stages an entry that is not a directory. `known` are the paths where the mirror may already have a copy.
+    /// Stages an entry that is not a directory. `known` are the paths where `current/` may already have a copy.
     pub fn stage(
         &mut self,
         source: &Node,
         path: &Path,
-        mirror: Mirror<'_>,
+        current: Current<'_>,
         known: &[PathBuf],
         disk: Option<&Disk>,
     ) -> Result<Staged> {
@@ -64,7 +64,7 @@ impl Staging {
         let (directory, name) = staged_place(number);
         let directory = self.files.ensure_directory(directory)?;
         if !matches!(disk, Some(Disk::Snapshot(_)))
-            && let Some((copy, overflow)) = self.existing_copy(source, path, mirror, known)?
+            && let Some((copy, overflow)) = self.existing_copy(source, path, current, known)?
         {
             match copy.link_into(&directory, &name) {
                 // Old versions add to the links of a copy. A new copy takes over when the filesystem allows no more.
@@ -82,7 +82,7 @@ impl Staging {
                 ((copy_file(clone, size, &directory, name.as_ref())?, size), snapshot_stamp(&source.meta))
             }
             _ => (
-                new_copy(source, Delta::find(source, mirror, known)?, &directory, name.as_ref())?,
+                new_copy(source, Delta::find(source, current, known)?, &directory, name.as_ref())?,
                 stamp(&source.meta),
             ),
         };
@@ -125,7 +125,7 @@ impl Staging {
         &self,
         source: &Node,
         path: &Path,
-        mirror: Mirror<'_>,
+        current: Current<'_>,
         known: &[PathBuf],
     ) -> Result<Option<(Node, Option<Attributes>)>> {
         if let Some(copy) = self.links.child(source.meta.ino().to_string())? {
@@ -143,22 +143,22 @@ impl Staging {
         // A link with an up-to-date copy keeps it, so the others must take that one, even if their own has the same data
         // (`a_link_that_is_made_during_a_run_joins_the_others`).
         for other in known {
-            if let Some(copy) = mirror.root.find(other)?
-                && mirror.is_copy_of(source, other, &copy)?
+            if let Some(copy) = current.root.find(other)?
+                && current.is_copy_of(source, other, &copy)?
             {
-                return Ok(Some((copy, mirror.overflow.get(other).cloned())));
+                return Ok(Some((copy, current.overflow.get(other).cloned())));
             }
         }
         // A diff names every changed inode, so all its links get the new copy.
-        if mirror.changes.is_some() {
+        if current.changes.is_some() {
             return Ok(None);
         }
         // A scan renews the stamp of the links that it has not passed yet.
         for other in known.iter().filter(|other| is_linked && (!self.is_scan || other.as_path() < path)) {
-            if let Some(copy) = mirror.root.find(other)?
-                && has_same_data(source, &copy, &mirror.overflow.attributes(other, &copy)?)?
+            if let Some(copy) = current.root.find(other)?
+                && has_same_data(source, &copy, &current.overflow.attributes(other, &copy)?)?
             {
-                return Ok(Some((copy, mirror.overflow.get(other).cloned())));
+                return Ok(Some((copy, current.overflow.get(other).cloned())));
             }
         }
         Ok(None)

@@ -59,7 +59,7 @@ pub(super) fn is_of_other_inode(source: &Node, copy: &Node) -> Result<bool> {
 
 /// The newest version.
 #[derive(Clone, Copy)]
-pub(super) struct Mirror<'a> {
+pub(super) struct Current<'a> {
     pub root: &'a Node,
     pub overflow: &'a Overflow,
     /// Whether a matching stamp is not enough. 0.2.0 stamped its copies without keeping their flags.
@@ -68,7 +68,7 @@ pub(super) struct Mirror<'a> {
     pub changes: Option<&'a Changes<'a>>,
 }
 
-impl Mirror<'_> {
+impl Current<'_> {
     /// Whether `copy`, the entry at `path`, is up to date. Linux allows no stamp on symbolic links and special files,
     /// so they are compared.
     pub fn is_copy_of(&self, source: &Node, path: &Path, copy: &Node) -> Result<bool> {
