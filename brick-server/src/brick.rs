@@ -9,10 +9,10 @@ use tokio::sync::watch;
 use wire::brick::{BrickCall, BrickReply, BrickRequest, Extent};
 use wire::id::{BootId, MapEpoch, StoreId};
 use wire::map::ClusterMap;
-use wire::meta::{BrickRegistration, BrickReport};
+use wire::meta::{BrickRegistration, BrickReport, DiskShare};
 use wire::net::{BoxFuture, Endpoint, Net, Role};
 use wire::status::Status;
-use wire::version::{Added, DISK_HEALTH};
+use wire::version::{Added, DISK_HEALTH, DISK_SHARES};
 
 use crate::cluster::grants::Admission;
 use crate::cluster::rules;
@@ -276,6 +276,15 @@ impl Brick {
         if self.cluster.map().version() >= DISK_HEALTH {
             *report.service_time_us = u32::try_from(service_time.as_micros()).unwrap_or(u32::MAX);
             *report.late_scrub_s = scrub::age_if_late(&self.repair).as_secs();
+        }
+        if self.cluster.map().version() >= DISK_SHARES
+            && let Some(directory) = &self.disk.directory
+        {
+            *report.share = DiskShare {
+                filesystem: directory.held.filesystem(),
+                bricks: usage.sharers,
+                growable_bytes: usage.growable_bytes,
+            };
         }
         report
     }

@@ -82,6 +82,12 @@ pub const ORDERS: u16 = 5;
 pub const SMALL_CHAINS: u16 = 5;
 /// From this cluster version on, repairs and the change journal scale with the size of the namespace.
 pub const SCALED_UPKEEP: u16 = 5;
+/// From this cluster version on, a brick reports its [`DiskShare`](crate::meta::DiskShare).
+pub const DISK_SHARES: u16 = 5;
+/// From this cluster version on, an [`Ownership`](crate::meta::Ownership) can name the permission bits.
+pub const CHECKED_PERMISSIONS: u16 = 5;
+/// From this cluster version on, the trash keeps the times and the `user.*` attributes of directories.
+pub const TRASH_KEEPS_ATTRIBUTES: u16 = 5;
 
 /// The release that speaks this version as its newest.
 pub fn release_of(version: u16) -> Option<&'static str> {

@@ -548,12 +548,7 @@ impl ChunkStore for SimStore {
     }
 
     fn usage(&self) -> Usage {
-        Usage {
-            used_bytes: 0,
-            free_bytes: 1 << 40,
-            disk_bytes: 0,
-            chunks: lock(&self.state).live.len() as u64,
-        }
+        Usage { free_bytes: 1 << 40, chunks: lock(&self.state).live.len() as u64, ..Usage::default() }
     }
 
     fn has_space(&self, _: u64) -> bool {

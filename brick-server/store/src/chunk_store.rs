@@ -153,6 +153,10 @@ pub struct Usage {
     pub free_bytes: u64,
     /// The size of the disk, or this store's share of it; 0 if unknown. Other programs may use a part of it.
     pub disk_bytes: u64,
+    /// The stores of this process among which the disk is divided, including this one.
+    pub sharers: u64,
+    /// The part of `free_bytes` that the data files have yet to take from the disk.
+    pub growable_bytes: u64,
     /// The number of chunks.
     pub chunks: u64,
 }

@@ -6,6 +6,7 @@ use wire::id::{BrickId, ChainEpoch, ChunkVersion};
 use wire::map::ReplicaState::{Offline, Serving, Syncing};
 use wire::net::Role;
 use wire::status::{FsError, Status};
+use wire::version::DISK_SHARES;
 
 use crate::support::{CHAIN, CLUSTER, Cluster, FakeNamespace, flip, key, status, until};
 
@@ -301,4 +302,17 @@ async fn a_head_with_a_bad_block_keeps_up_with_its_members() {
         cluster.metrics(0).pulled_chunks,
         cluster.metrics(0).repaired_blocks
     );
+}
+
+/// The namespace needs the shares to count a disk once, whichever processes serve its bricks.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bricks_on_one_disk_report_the_same_filesystem() {
+    let cluster = Cluster::pair().await;
+    cluster.namespace.change(|map| map.raise_version(DISK_SHARES));
+    let share_of = |brick| cluster.namespace.report(brick).map(|report| report.share.0).unwrap_or_default();
+    let is_reported = |brick| share_of(brick).filesystem != 0 && share_of(brick).bricks >= 2;
+    until("both bricks report their shares", || async { is_reported(0) && is_reported(1) }).await;
+    assert_eq!(share_of(0).filesystem, share_of(1).filesystem);
+    let report = cluster.namespace.report(0).unwrap();
+    assert!((1..=report.free_bytes).contains(&report.share.growable_bytes), "{report:?}");
 }

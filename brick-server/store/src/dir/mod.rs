@@ -8,14 +8,12 @@
 //!    (`a_damaged_identity_is_mended_from_its_copy`).
 
 mod error;
+mod sharing;
 
-use std::collections::HashMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
 use serde::{Deserialize, Serialize};
 use wire::id::{BootId, BrickId, ClusterId, StoreId};
@@ -30,11 +28,11 @@ use crate::engine::open::Medium;
 use crate::engine::{Engine, Limits};
 use crate::index::rocks::RocksIndex;
 use crate::journal::log;
-use crate::mutex::lock;
 use crate::state::incarnations::{self, INCARNATIONS_FILE, Incarnations};
 use crate::state::path_hints::{HINTS_FILE, PathHints};
 use crate::state::saved_map::{self, MAP_FILE};
 pub use error::DirError;
+use sharing::Sharing;
 
 /// Version of the directory's format.
 ///
@@ -338,28 +336,6 @@ fn lock_dir(dir: &Path) -> Result<File, DirError> {
     Ok(file)
 }
 
-/// Counts this process's open bricks on each filesystem, because they share its free space.
-#[derive(Debug)]
-struct Sharing {
-    count: Arc<AtomicU64>,
-}
-
-impl Sharing {
-    fn join(device: u64) -> Sharing {
-        static BRICKS: Mutex<Option<HashMap<u64, Arc<AtomicU64>>>> = Mutex::new(None);
-        let mut bricks = lock(&BRICKS);
-        let count = bricks.get_or_insert_default().entry(device).or_default().clone();
-        count.fetch_add(1, Ordering::Relaxed);
-        Sharing { count }
-    }
-}
-
-impl Drop for Sharing {
-    fn drop(&mut self) {
-        self.count.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
 /// A brick directory that this process has locked. Dropping it releases the lock.
 #[derive(Debug)]
 pub struct LockedDir {
@@ -468,6 +444,11 @@ impl LockedDir {
             store: store_number(self.identity.store),
         };
         Engine::open(medium, limits, self.sharing.count.clone()).map_err(|why| DirError::Store { dir, why })
+    }
+
+    /// Identifies the directory's filesystem among those of all machines. 0 if it is unknown.
+    pub fn filesystem(&self) -> u64 {
+        self.sharing.filesystem
     }
 
     /// Whether the path still leads to this brick.

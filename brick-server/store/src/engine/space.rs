@@ -114,10 +114,13 @@ impl<D: Disk, I: Index> Engine<D, I> {
         });
         let blocks = lock(&self.blocks);
         let (block, kept) = (BLOCK as u64, SHRINK_BLOCKS + self.spare_blocks());
+        let free_bytes = (blocks.free.free_blocks() * block + growable).saturating_sub(kept * block);
         Usage {
             used_bytes: (blocks.free.end() - blocks.free.free_blocks()) * block,
-            free_bytes: (blocks.free.free_blocks() * block + growable).saturating_sub(kept * block),
+            free_bytes,
             disk_bytes,
+            sharers,
+            growable_bytes: growable.min(free_bytes),
             chunks: self.chunks.load(Ordering::Relaxed),
         }
     }

@@ -25,6 +25,8 @@ use wire::meta::{BrickReport, DesiredState};
 use wire::net::Peer;
 use wire::version::DISK_HEALTH;
 
+use super::shared_disks;
+
 /// The number of deaths that cause no quarantine.
 pub const TOLERATED_DEATHS: u32 = 3;
 /// The first quarantine. It doubles with each further death.
@@ -385,9 +387,10 @@ impl Heartbeats {
         record.report.as_ref().map(|report| report.chunks)
     }
 
-    /// The last report of each brick.
+    /// The last report of each brick, with its share of a disk that other bricks use too.
     pub fn reports(&self) -> Vec<(BrickId, BrickReport)> {
-        self.record.iter().filter_map(|(b, record)| Some((*b, record.report.clone()?))).collect()
+        let reports = self.record.iter().filter_map(|(b, record)| Some((*b, record.report.clone()?)));
+        shared_disks::divide(reports.collect())
     }
 }
 

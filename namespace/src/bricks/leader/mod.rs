@@ -7,6 +7,7 @@ pub mod piggyback;
 pub mod quiesce;
 pub mod rejections;
 pub mod rollback;
+mod shared_disks;
 pub mod slow_disks;
 pub mod suspects;
 pub mod throttle;

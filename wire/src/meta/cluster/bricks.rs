@@ -70,6 +70,20 @@ pub struct BrickReport {
     pub service_time_us: Since<5, u32>,
     /// The age of the current scrub round in seconds, if that is over twice its period. Otherwise 0.
     pub late_scrub_s: Since<5, u64>,
+    /// The share of its filesystem that the byte counts assume.
+    pub share: Since<5, DiskShare>,
+}
+
+/// How a brick's process has divided a filesystem among its own bricks. Only the namespace knows the bricks of other
+/// processes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct DiskShare {
+    /// Identifies the filesystem among those of all machines, until its machine restarts. 0 if it is unknown.
+    pub filesystem: u64,
+    /// The number of bricks that the process has on it.
+    pub bricks: u64,
+    /// The part of [`BrickReport::free_bytes`] that the brick has yet to take from the filesystem.
+    pub growable_bytes: u64,
 }
 
 impl BrickReport {
