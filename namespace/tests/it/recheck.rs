@@ -5,7 +5,7 @@ use wire::id::Ino;
 use wire::meta::SeenEntry::{Absent, Inode, Unknown};
 use wire::meta::*;
 use wire::status::{FsError, Status};
-use wire::version::{Added, Since};
+use wire::version::{Added, CHECKED_OWNERSHIP, CHECKED_PERMISSIONS, Since};
 
 use crate::harness::{ROOT, World, name};
 
@@ -186,4 +186,26 @@ fn change_needs_the_checked_ownership() {
     }
     let after = world.lookup(ROOT, "link").unwrap();
     assert_eq!((after.ino, after.mode), (ino, 0o700));
+}
+
+#[test]
+fn clearing_of_set_id_bits_undoes_no_chmod() {
+    let mut world = World::new();
+    world.op(namespace::command::Op::RaiseVersion(Added(CHECKED_PERMISSIONS))).unwrap();
+    let ino = world.file(ROOT, "file");
+    let set_mode = |mode: u16, checked: Option<Ownership>| {
+        let changes = AttrChanges { mode: Some(mode), ..AttrChanges::default() };
+        FsRequest::SetAttr { ino, changes, checked: Since(checked) }
+    };
+    let clear = |read: &Attr| {
+        set_mode(read.mode & 0o777, Ownership::with_permissions(read).for_version(CHECKED_PERMISSIONS))
+    };
+    let outdated = world.attr_of(set_mode(0o4777, None));
+    let present = world.attr_of(set_mode(0o4700, None));
+    assert_eq!(world.err(clear(&outdated)), FsError::OwnershipChanged(Added(())));
+    assert_eq!(world.attr_of(clear(&present)).mode, 0o700);
+    // An older cluster gets only the part that it can read.
+    let condition = Ownership::with_permissions(&present);
+    assert_eq!(condition.for_version(CHECKED_OWNERSHIP), Some(Ownership::of(&present)));
+    assert_eq!(condition.for_version(CHECKED_OWNERSHIP - 1), None);
 }

@@ -8,10 +8,11 @@
 //!    `swapped_directory_is_moved_only_if_writable`).
 //! 2. A changed entry fails only where the kernel would have rejected it (`permitted_races_succeed`). If the request
 //!    lacks the facts to decide, the error is [`FsError::Stale`], after which the kernel checks again.
-//! 3. A request that names an [`Ownership`] applies only to an inode that has it (`change_needs_the_checked_ownership`).
+//! 3. A request that names an [`Ownership`](wire::meta::Ownership) applies only to an inode that has it
+//!    (`change_needs_the_checked_ownership`, `clearing_of_set_id_bits_undoes_no_chmod`).
 
 use wire::id::Ino;
-use wire::meta::{FileKind, FsRequest, KernelCheck, Name, Ownership, RenameMode, SeenEntry};
+use wire::meta::{FileKind, FsRequest, KernelCheck, Name, RenameMode, SeenEntry};
 use wire::status::{FsError, Status};
 use wire::version::Added;
 
@@ -45,7 +46,7 @@ pub fn check(txn: &Txn<'_>, request: &FsRequest) -> TxnResult<()> {
         | F::Link { ino, checked, .. } => {
             let Some(checked) = checked.0 else { return Ok(()) };
             let inode = txn.inode(*ino)?;
-            if Ownership::new(inode.uid, inode.gid, inode.mode) != checked {
+            if !checked.is_met_by(inode.uid, inode.gid, inode.mode) {
                 return Err(FsError::OwnershipChanged(Added(())).into());
             }
             Ok(())

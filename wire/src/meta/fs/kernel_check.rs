@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::Ino;
 use crate::meta::Attr;
+use crate::version::{CHECKED_OWNERSHIP, CHECKED_PERMISSIONS, Since};
 
 /// The result of the kernel's lookup of an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,16 +44,35 @@ pub struct Ownership {
     pub gid: u32,
     /// The set-ID bits and the sticky bit of the mode.
     pub special_bits: u16,
+    /// The other bits of the mode, if the request has derived a new mode from them.
+    pub permissions: Since<5, Option<u16>>,
 }
 
 impl Ownership {
     /// That of an inode with this owner, group and mode.
     pub fn new(uid: u32, gid: u32, mode: u16) -> Ownership {
-        Ownership { uid, gid, special_bits: mode & 0o7000 }
+        Ownership { uid, gid, special_bits: mode & 0o7000, permissions: Since(None) }
     }
 
     /// That of an inode with these attributes.
     pub fn of(attr: &Attr) -> Ownership {
         Ownership::new(attr.uid, attr.gid, attr.mode)
+    }
+
+    /// The condition for a request that clears bits of this mode. Such a request must not undo a `chmod`.
+    pub fn with_permissions(attr: &Attr) -> Ownership {
+        Ownership { permissions: Since(Some(attr.mode & 0o777)), ..Ownership::of(attr) }
+    }
+
+    /// The part that a request may carry at a cluster version.
+    pub fn for_version(self, version: u16) -> Option<Ownership> {
+        let permissions = Since(self.permissions.0.filter(|_| version >= CHECKED_PERMISSIONS));
+        (version >= CHECKED_OWNERSHIP).then_some(Ownership { permissions, ..self })
+    }
+
+    /// Whether an inode with this owner, group and mode meets the condition.
+    pub fn is_met_by(self, uid: u32, gid: u32, mode: u16) -> bool {
+        let permissions = Since(self.permissions.0.and(Some(mode & 0o777)));
+        self == Ownership { permissions, ..Ownership::new(uid, gid, mode) }
     }
 }
