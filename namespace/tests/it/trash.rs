@@ -15,7 +15,7 @@ use wire::meta::trash::{Day, original_name};
 use wire::meta::*;
 use wire::net::Role;
 use wire::status::{FsError, Status};
-use wire::version::{Added, TRASH_KEEPS_DIRECTORIES};
+use wire::version::{Added, TRASH_KEEPS_ATTRIBUTES, TRASH_KEEPS_DIRECTORIES};
 
 use crate::cluster::{Client, Cluster, until};
 use crate::harness::{ROOT, World, name, new, written};
@@ -130,6 +130,48 @@ fn removed_directory_is_kept() {
     let empty = world.lookup(stored.ino, "empty").unwrap();
     assert_eq!((empty.kind, empty.mode, empty.size), (FileKind::Directory, 0o710, 0));
     assert_eq!(world.lookup(stored.ino, "full").unwrap().size, 1);
+    world.assert_consistent();
+}
+
+#[test]
+fn removed_directory_keeps_its_times_and_attributes() {
+    let mut world = World::new();
+    world.op(Op::RaiseVersion(Added(TRASH_KEEPS_ATTRIBUTES))).unwrap();
+    world.enable_trash(ROOT);
+    let rmdir = |world: &mut World, parent, text: &str| {
+        world.fs(FsRequest::Rmdir { parent, name: name(text), checked: Default::default() }).unwrap();
+    };
+    let xattr =
+        |world: &mut World, ino, text: &'static str| world.fs(FsRequest::GetXattr { ino, name: text.into() });
+    let tree = world.mkdir(ROOT, "tree");
+    let full = world.mkdir(tree, "full");
+    let empty = world.mkdir(tree, "empty");
+    world.file(full, "a");
+    world.file(full, "b");
+    world.set_xattr(tree, "user.colour", b"red").unwrap();
+    let colour = xattr(&mut world, tree, "user.colour").unwrap();
+    let originals = [tree, full, empty].map(|ino| world.attr(ino));
+    world.unlink(full, "a").unwrap();
+    world.unlink(full, "b").unwrap();
+    rmdir(&mut world, tree, "full");
+    rmdir(&mut world, tree, "empty");
+    rmdir(&mut world, ROOT, "tree");
+    let day = [".trash", "1970-01-01"].iter().fold(ROOT, |at, text| world.lookup(at, text).unwrap().ino);
+    let stored = world.lookup(day, "tree").unwrap().ino;
+    for (original, (parent, text)) in
+        originals.iter().zip([(day, "tree"), (stored, "full"), (stored, "empty")])
+    {
+        let kept = world.lookup(parent, text).unwrap();
+        assert_eq!((kept.atime, kept.mtime), (original.atime, original.mtime), "{text}");
+    }
+    assert_eq!(xattr(&mut world, stored, "user.colour"), Ok(colour));
+    // A second directory of that name replaces the attributes.
+    let second = world.mkdir(ROOT, "tree");
+    world.set_xattr(second, "user.shape", b"round").unwrap();
+    let shape = xattr(&mut world, second, "user.shape").unwrap();
+    rmdir(&mut world, ROOT, "tree");
+    assert_eq!(xattr(&mut world, stored, "user.shape"), Ok(shape));
+    assert_eq!(xattr(&mut world, stored, "user.colour"), Err(FsError::NoAttribute.into()));
     world.assert_consistent();
 }
 

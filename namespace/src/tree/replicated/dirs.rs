@@ -329,9 +329,10 @@ pub fn unlink(txn: &mut Txn<'_>, parent: Ino, name: &Name) -> TxnResult<FsReply>
         return Err(FsError::IsDirectory.into());
     }
     remove_entry(txn, parent, &mut dir, name, &entry)?;
+    let removed = trash::Removed { parent, name, parent_mtime: dir.mtime };
     touch_mtime(&mut dir, txn.at);
     txn.put_inode(parent, &dir)?;
-    if !trash::move_to_trash(txn, (parent, name), entry)? {
+    if !trash::move_to_trash(txn, removed, entry)? {
         drop_link(txn, entry.ino)?;
         journal::record(txn, parent, name, (entry.ino, entry.kind), What::Unlink)?;
     }
@@ -350,9 +351,10 @@ pub fn rmdir(txn: &mut Txn<'_>, parent: Ino, name: &Name) -> TxnResult<FsReply> 
     }
     remove_entry(txn, parent, &mut dir, name, &entry)?;
     dir.nlink = dir.nlink.saturating_sub(1);
+    let removed = trash::Removed { parent, name, parent_mtime: dir.mtime };
     touch_mtime(&mut dir, txn.at);
     txn.put_inode(parent, &dir)?;
-    trash::keep_directory(txn, (parent, name), entry.ino)?;
+    trash::keep_directory(txn, removed, entry.ino)?;
     drop_link(txn, entry.ino)?;
     journal::record(txn, parent, name, (entry.ino, entry.kind), What::Rmdir)?;
     Ok(FsReply::Done)

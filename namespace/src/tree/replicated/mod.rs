@@ -3,6 +3,7 @@
 pub mod acl;
 mod ascent;
 pub mod classes;
+mod counterparts;
 pub mod dirs;
 pub mod files;
 pub mod flags;

@@ -166,8 +166,9 @@ fn replace(
     remove_back_link(txn, to.0, &target)?;
     put_entry(txn, to.0, to.1, Entry { cookie: target.cookie, ..source })?;
     let to_dir = if from.0 == to.0 { None } else { Some(txn.dir(to.0)?) };
+    let parent_mtime = to_dir.as_ref().unwrap_or(&from_dir).mtime;
     write_dirs(txn, from.0, from_dir, to.0, to_dir)?;
-    if !trash::move_to_trash(txn, to, target)? {
+    if !trash::move_to_trash(txn, trash::Removed { parent: to.0, name: to.1, parent_mtime }, target)? {
         drop_link(txn, target.ino)?;
     }
     record_from(txn, from, source, to)?;

@@ -26,7 +26,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use wire::id::Ino;
 use wire::meta::trash::{Day, numbered_name};
-use wire::meta::{FLAGS_XATTR, FileKind, FsReply, Name, TRASH_NAME, TrashRule, TrashSetting, What};
+use wire::meta::{
+    FLAGS_XATTR, FileKind, FsReply, Name, TRASH_NAME, Timestamp, TrashRule, TrashSetting, What,
+};
 use wire::status::{FsError, Status};
 use wire::version::TRASH_KEEPS_DIRECTORIES;
 
@@ -39,7 +41,7 @@ use crate::tree::replicated::ascent::Ascent;
 use crate::tree::replicated::dirs::{FIRST_COOKIE, MAX_DIR_LINKS, add_entry, drop_link, remove_entry};
 use crate::tree::replicated::files::{touch_ctime, touch_mtime};
 use crate::tree::replicated::queries::path;
-use crate::tree::replicated::{flags, inode_numbers, journal, rename, xattrs};
+use crate::tree::replicated::{counterparts, flags, inode_numbers, journal, rename, xattrs};
 use crate::txn::{Txn, TxnError, TxnResult, load};
 
 /// The permission bits of `.trash`. The directories of the days control access.
@@ -289,19 +291,36 @@ fn link_into(txn: &mut Txn<'_>, parent: Ino, name: &Name, (ino, kind): (Ino, Fil
         dir.nlink += 1;
     }
     add_entry(txn, parent, &mut dir, name, ino, kind)?;
-    touch_mtime(&mut dir, txn.at);
+    // The parent of `.trash` is not in the trash.
+    if name.as_bytes() != TRASH_NAME && counterparts::keeps_mtime(txn, &dir) {
+        touch_ctime(&mut dir, txn.at);
+    } else {
+        touch_mtime(&mut dir, txn.at);
+    }
     txn.put_inode(parent, &dir)
+}
+
+/// An entry that the current command has removed or replaced.
+#[derive(Debug, Clone, Copy)]
+pub struct Removed<'a> {
+    /// Its directory.
+    pub parent: Ino,
+    /// Its name.
+    pub name: &'a Name,
+    /// The mtime of its directory before the removal.
+    pub parent_mtime: Timestamp,
 }
 
 /// Moves an inode to the trash if it has just lost its last entry and a rule applies. Its link count must still include
 /// that entry. Returns whether it was moved.
-pub fn move_to_trash(txn: &mut Txn<'_>, from: (Ino, &Name), entry: Entry) -> TxnResult<bool> {
+pub fn move_to_trash(txn: &mut Txn<'_>, removed: Removed<'_>, entry: Entry) -> TxnResult<bool> {
     if txn.trashes.is_empty() || !matches!(entry.kind, FileKind::File | FileKind::Symlink) {
         return Ok(false);
     }
-    let Some(plan) = unless_damaged(plan_file(txn, from, entry))? else { return Ok(false) };
+    let Some(plan) = unless_damaged(plan_file(txn, removed, entry))? else { return Ok(false) };
     let at = make_missing(txn, &plan)?;
-    let to = (at, plan.slot.name.as_ref().unwrap_or(from.1));
+    let from = (removed.parent, removed.name);
+    let to = (at, plan.slot.name.as_ref().unwrap_or(removed.name));
     link_into(txn, at, to.1, (entry.ino, entry.kind))?;
     let mut inode = txn.inode(entry.ino)?;
     touch_ctime(&mut inode, txn.at);
@@ -313,22 +332,27 @@ pub fn move_to_trash(txn: &mut Txn<'_>, from: (Ino, &Name), entry: Entry) -> Txn
 
 /// Gives a directory that has just lost its entry a counterpart in the trash, if a rule applies. The caller frees the
 /// directory itself, so that a process inside it cannot create files in the trash.
-pub fn keep_directory(txn: &mut Txn<'_>, from: (Ino, &Name), ino: Ino) -> TxnResult<()> {
-    if txn.trashes.is_empty() || txn.map.version() < TRASH_KEEPS_DIRECTORIES || is_trash_dir(txn, ino, from.0)
+pub fn keep_directory(txn: &mut Txn<'_>, removed: Removed<'_>, ino: Ino) -> TxnResult<()> {
+    if txn.trashes.is_empty()
+        || txn.map.version() < TRASH_KEEPS_DIRECTORIES
+        || is_trash_dir(txn, ino, removed.parent)
     {
         return Ok(());
     }
-    match unless_damaged(plan_directory(txn, from, ino))? {
-        Some(plan) => make_missing(txn, &plan).map(drop),
+    let Some(plan) = unless_damaged(plan_directory(txn, removed, ino))? else { return Ok(()) };
+    let counterpart = make_missing(txn, &plan)?;
+    let user_xattrs = |dir| unless_damaged(counterparts::user_xattrs(txn, dir).map(Some));
+    match user_xattrs(counterpart)?.zip(user_xattrs(ino)?) {
+        Some((old, new)) => counterparts::replace_xattrs(txn, counterpart, &old, &new),
         None => Ok(()),
     }
 }
 
-/// Damage in the directories above must not fail a removal. `check` reports it.
-fn unless_damaged(plan: TxnResult<Option<Plan>>) -> TxnResult<Option<Plan>> {
-    match plan {
+/// Damage in the directories must not fail a removal. `check` reports it.
+fn unless_damaged<T>(found: TxnResult<Option<T>>) -> TxnResult<Option<T>> {
+    match found {
         Err(TxnError::Status(_) | TxnError::Store(Error::Corrupt { .. })) => Ok(None),
-        plan => plan,
+        found => found,
     }
 }
 
@@ -344,7 +368,7 @@ struct Plan {
 }
 
 /// Decides whether a file moves to the trash, and where.
-fn plan_file(txn: &Txn<'_>, from: (Ino, &Name), entry: Entry) -> TxnResult<Option<Plan>> {
+fn plan_file(txn: &Txn<'_>, removed: Removed<'_>, entry: Entry) -> TxnResult<Option<Plan>> {
     let inode = txn.inode(entry.ino)?;
     if inode.nlink != 1 {
         return Ok(None);
@@ -353,15 +377,15 @@ fn plan_file(txn: &Txn<'_>, from: (Ino, &Name), entry: Entry) -> TxnResult<Optio
     if inode.kind == FileKind::File && inode.size == 0 && txn.any(&keys::writers(entry.ino))? {
         return Ok(None);
     }
-    let Some((components, for_s)) = path_components(txn, from.0, &inode)? else { return Ok(None) };
-    plan(txn, components, for_s, Some(from.1))
+    let Some((components, for_s)) = path_components(txn, removed, &inode)? else { return Ok(None) };
+    plan(txn, components, for_s, Some(removed.name))
 }
 
 /// Decides whether a directory gets a counterpart in the trash, and where.
-fn plan_directory(txn: &Txn<'_>, from: (Ino, &Name), ino: Ino) -> TxnResult<Option<Plan>> {
+fn plan_directory(txn: &Txn<'_>, removed: Removed<'_>, ino: Ino) -> TxnResult<Option<Plan>> {
     let inode = txn.inode(ino)?;
-    let Some((mut components, for_s)) = path_components(txn, from.0, &inode)? else { return Ok(None) };
-    components.push(Component { dir: (ino, inode), name: from.1.clone() });
+    let Some((mut components, for_s)) = path_components(txn, removed, &inode)? else { return Ok(None) };
+    components.push(Component { dir: (ino, inode), name: removed.name.clone() });
     plan(txn, components, for_s, None)
 }
 
@@ -393,6 +417,10 @@ fn make_missing(txn: &mut Txn<'_>, plan: &Plan) -> TxnResult<Ino> {
     let mut at = slot.at.unwrap_or(home);
     for (name, component) in slot.missing.iter().zip(missing) {
         at = make(txn, at, name, (component.dir.0, &component.dir.1))?;
+        // A day's directory has its own times.
+        if component.dir.0 != *of {
+            counterparts::copy_times(txn, at, &component.dir.1)?;
+        }
     }
     Ok(at)
 }
@@ -404,13 +432,20 @@ struct Component {
     name: Name,
 }
 
-/// The directories from the one with the trash down to `parent`, and for how many seconds the rule keeps files. The
-/// first directory is named after the day. `None` if no rule applies, or the removed inode is too young.
-fn path_components(txn: &Txn<'_>, parent: Ino, inode: &Inode) -> TxnResult<Option<(Vec<Component>, u32)>> {
+/// The directories from the one with the trash down to that of the entry, and for how many seconds the rule keeps
+/// files. The first directory is named after the day. `None` if no rule applies, or the removed inode is too young.
+fn path_components(
+    txn: &Txn<'_>,
+    removed: Removed<'_>,
+    inode: &Inode,
+) -> TxnResult<Option<(Vec<Component>, u32)>> {
     let mut dirs: Vec<(Ino, Inode)> = Vec::new();
-    let mut at = parent;
+    let mut at = removed.parent;
     while dirs.len() <= TRASH_DEPTH {
-        let dir = txn.dir(at)?;
+        let mut dir = txn.dir(at)?;
+        if at == removed.parent {
+            dir.mtime = removed.parent_mtime;
+        }
         let up = dir.parent;
         if is_trash_dir(txn, at, up) {
             return Ok(None);
