@@ -124,6 +124,26 @@ async fn truncation_returns_the_new_allocated_size() {
     cluster.assert_consistent().await;
 }
 
+/// The truncation recalls the other writer's lease first, so all freed bytes have been counted before.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn truncation_subtracts_the_bytes_of_another_writer() {
+    let cluster = Cluster::new(2, |_| {}).await;
+    let [truncator, writer] = cluster.clients().await;
+    let file = truncator.file("f", 10 << 20).await;
+    truncator.set_size(file, 1 << 30).await.unwrap();
+    writer.fs(open(file, Access::Write)).await.unwrap();
+    let grant = writer.acquire(file).await.versions.data;
+    cluster.bricks[0].next_freed_bytes.store(4 << 20, Ordering::SeqCst);
+    let flushing = async {
+        writer.until_recalled(file, grant).await;
+        writer.write_and_release(file, grant, 4 << 20).await.attr
+    };
+    let (truncated, flushed) = tokio::join!(truncator.set_size(file, 500 << 20), flushing);
+    assert_eq!(flushed.allocated_bytes, 14 << 20);
+    assert_eq!(truncated.unwrap().allocated_bytes, 10 << 20);
+    cluster.assert_consistent().await;
+}
+
 /// A client keeps writing past the new size. The leader replies after a few rounds, and later writes stay.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writer_past_the_new_size_does_not_block_truncation() {

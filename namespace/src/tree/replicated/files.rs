@@ -125,7 +125,8 @@ fn resize(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &mut Inode, si
         let block = u64::from(BLOCK_BYTES);
         let taken = inode.allocated_bytes.saturating_sub(size.next_multiple_of(block));
         inode.allocated_bytes -= taken;
-        // Another writer, live or evicted, may not have flushed all the bytes that the bricks are about to free.
+        // An evicted writer may not have flushed all the bytes that the bricks are about to free. A truncation needs the
+        // exclusive lease, so only a retired command can meet another live writer.
         let is_unreported = inode.dirty_tail || inline_data::others_write(txn, session, ino)?;
         // The bricks do not report the bytes of sealed layers that the truncation hides.
         if inode.allocated_bytes == 0 || is_unreported || stack.backing.is_some() {
