@@ -27,6 +27,7 @@ mod metrics;
 mod mount;
 mod saved;
 mod stuck;
+mod timing;
 
 pub use client::{
     Client, Created, DirPage, FallocateMode, File, LayerReader, Lock, LockList, OpenOptions, SyncMode, Worker,

@@ -284,7 +284,7 @@ impl Config {
             list_timeout: Duration::from_secs(5),
             register_wait: Duration::from_secs(10),
             check_wait: Duration::from_secs(20),
-            layer_grace: wire::layer::RETIRED_LAYER_LIFETIME,
+            layer_grace: wire::timing::RETIRED_LAYER_LIFETIME,
             pause_limit: Duration::from_secs(8),
             holder_patience: Duration::from_secs(300),
             authority: None,

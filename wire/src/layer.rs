@@ -5,13 +5,12 @@
 //!
 //! 1. A block comes from the highest layer that *covers* it: that has data there, or has the block in its mask.
 //! 2. A layer's limit hides the lower layers from that offset on (`limits_hide_all_lower_layers`).
-//! 3. A client uses a list of several layers for at most [`LIST_LIFETIME`]. The namespace keeps the chunks of a merged
-//!    layer for [`RETIRED_LAYER_LIFETIME`], so no recall has to find a layer's readers.
+//! 3. A client uses a list of several layers for at most [`LIST_LIFETIME`](crate::timing::LIST_LIFETIME). The namespace keeps the chunks of a merged
+//!    layer for [`RETIRED_LAYER_LIFETIME`](crate::timing::RETIRED_LAYER_LIFETIME), so no recall has to find a layer's readers.
 //! 4. All replicated layers of a file have the chunk size of its layout. A leased top has that layout itself. Only the
 //!    lowest layer can be coded.
 
 use std::ops::Range;
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -24,10 +23,6 @@ use crate::version::Since;
 
 /// The most layers of one file.
 pub const MAX_LAYERS: usize = 512;
-/// How long a client may use a list of layers, from the moment at which it asked for the list.
-pub const LIST_LIFETIME: Duration = Duration::from_secs(60);
-/// How long the namespace keeps the chunks of a layer that no list names any more.
-pub const RETIRED_LAYER_LIFETIME: Duration = Duration::from_secs(120);
 
 /// How the bytes of a layer map to chunks and chains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]

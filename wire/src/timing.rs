@@ -1,4 +1,6 @@
-//! Timeouts on which both sides of a connection rely, above all those of the bricks' failure detection.
+//! The durations on which both sides of a connection rely. `fs-client/src/timing.rs` has those of a mount alone.
+//!
+//! Each says what it assumes, what goes wrong otherwise, and which section of `docs/limits.md` lists that.
 //!
 //! 1. A brick fences itself before the namespace declares it dead: `fence_after` is less than `dead_after`
 //!    (`fencing_comes_before_death`). The brick counts from when it *sent* its last acknowledged heartbeat, and the
@@ -8,7 +10,40 @@
 
 use std::time::Duration;
 
-/// After the last descriptor of an open file is closed, the kernel's release arrives within this time, even under load.
+/// How long a client may use its cache, counted from when it sent the last request that granted or renewed the lease.
+pub const LEASE: Duration = Duration::from_millis(300);
+
+/// How long the leader honours a lease, counted from its reply. Assumes that clock rates differ by at most a tenth.
+/// Otherwise a client can show old names and data ("After a stall or a suspend").
+pub const LEASE_AT_LEADER: Duration = Duration::from_millis(330);
+const _: () = assert!(LEASE.as_millis() * 11 <= LEASE_AT_LEADER.as_millis() * 10);
+
+/// How long after their expiry a client can resume its leases. The leader keeps sending it recalls meanwhile, but does
+/// not wait for them.
+pub const LEASE_RESUMABLE: Duration = Duration::from_secs(60);
+
+/// How long the leader keeps a removed inode that was leased, or that is no regular file. Assumes that a client reports
+/// within this time that it uses the inode. Otherwise calls on it fail with `ESTALE` ("Loss with an error").
+pub const USE_REPORTED_WITHIN: Duration = Duration::from_secs(1);
+
+/// The same for any other removed file, which only the remover can be using unreported. The time is short because the
+/// file still counts toward its quotas.
+pub const OWN_USE_REPORTED_WITHIN: Duration = Duration::from_millis(100);
+
+/// Assumes that a request is applied within this time, or never. Otherwise a change whose reply was lost can outdate
+/// what its client has cached since ("During a failure").
+pub const REQUEST_APPLIED_WITHIN: Duration = Duration::from_secs(120);
+
+/// How long a client may use a list of layers, from the moment at which it asked for the list.
+pub const LIST_LIFETIME: Duration = Duration::from_secs(60);
+
+/// How long the namespace keeps the chunks of a layer that no list names any more. A client checks the age of its list
+/// after each read.
+pub const RETIRED_LAYER_LIFETIME: Duration = Duration::from_secs(120);
+const _: () = assert!(2 * LIST_LIFETIME.as_secs() <= RETIRED_LAYER_LIFETIME.as_secs());
+
+/// Assumes that the kernel's release arrives within this time after the last `close` of an open file. Otherwise another
+/// machine can be refused a lock of a program that has exited ("Loss with an error").
 pub const RELEASED_WITHIN: Duration = Duration::from_millis(250);
 
 /// A disk that serves a request within this time is never reported as slow.

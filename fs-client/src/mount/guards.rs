@@ -31,12 +31,10 @@ use crate::client::guards::Guard;
 use crate::config::Sharing;
 use crate::locked;
 use crate::saved::{Attachments, HandoverError, Slot, entry};
+use crate::timing::PID_UNUSED_FOR;
 
 pub(super) const GUARD: &[u8] = b"user.brickyard.lock.guard";
 pub(super) const WAIT: &[u8] = b"user.brickyard.lock.guard.wait";
-/// How long a thread's guards are cached, and how often a process tree is checked for survivors. The kernel does not reuse
-/// a process number within this time.
-const RECHECK: Duration = Duration::from_secs(1);
 /// Most threads in the cache.
 const MOST_CACHED: usize = 4096;
 /// Most process trees of users other than root.
@@ -132,7 +130,7 @@ impl ProcessTrees {
         if state.trees.is_empty() {
             return Vec::new();
         }
-        if state.cache.get(&thread).is_none_or(|(since, _)| since.elapsed() >= RECHECK) {
+        if state.cache.get(&thread).is_none_or(|(since, _)| since.elapsed() >= PID_UNUSED_FOR) {
             let needs_ancestors = state.trees.iter().any(|tree| tree.reach != Reach::Process);
             let depth = if needs_ancestors { usize::MAX } else { 1 };
             let lineage: Vec<_> =
@@ -154,7 +152,7 @@ impl ProcessTrees {
     /// Forgets a process tree when its last process has ended.
     async fn forget_when_empty(self: Arc<Self>, tree: Weak<ProcessTree>) {
         loop {
-            tokio::time::sleep(RECHECK).await;
+            tokio::time::sleep(PID_UNUSED_FOR).await;
             let Some(tree) = tree.upgrade() else { return };
             let checked = tree.clone();
             if matches!(tokio::task::spawn_blocking(move || checked.has_survivors()).await, Ok(false)) {

@@ -10,9 +10,10 @@ use wire::brick::BrickRequest;
 use wire::fuzz::Campaign;
 use wire::id::{BrickId, SessionId};
 use wire::job::{JobOutcome, PruneTask, Task};
-use wire::layer::{Placement, RETIRED_LAYER_LIFETIME};
+use wire::layer::Placement;
 use wire::ranges::Ranges;
 use wire::rate_limit::BackgroundRate;
+use wire::timing::RETIRED_LAYER_LIFETIME;
 use wire::version::{Added, LEAN_LAYERS, ORDERS};
 
 use crate::cluster::{pattern, until};

@@ -9,9 +9,9 @@ use tokio::time::sleep;
 use wire::brick::BrickRequest;
 use wire::fuzz::{Campaign, Random};
 use wire::id::Ino;
-use wire::layer::RETIRED_LAYER_LIFETIME;
 use wire::map::ROLLBACK_EPOCH_GAP;
 use wire::status::Status;
+use wire::timing::RETIRED_LAYER_LIFETIME;
 
 use crate::bricks::{CHUNK_BYTES, Fault};
 use crate::cluster::{Cluster, FIRST, SECOND, pattern, read_write, until};

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{info, warn};
-use wire::meta::LEASE_AT_LEADER;
+use wire::timing::LEASE_AT_LEADER;
 use wire::status::Status;
 
 use crate::command::Op;

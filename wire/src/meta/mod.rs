@@ -37,12 +37,12 @@ pub use check::{
 pub use cluster::{
     AdoptRejection, AuthorityText, BackupReply, BackupRequest, BrickRegistration, BrickRejection,
     BrickReport, Class, ClassSetting, ClockReading, ClockSkew, ClusterReply, ClusterRequest, ClusterStatus,
-    Cold, DesiredState, DiskSpace, Downtime, Loss, LossReport, MAX_CLASS_NAME_BYTES, MAX_CLASS_SETTINGS,
-    MAX_CLASSES, MAX_CLOCK_STEP, MAX_MAP_BYTES, MAX_PATHS, NewBrick, Order, PoolChange, PoolRejection,
-    PoolReply, PoolRequest, PoolStatus, Process, ProcessVersion, RejectedBrick, RenewalNews, RenewalQuery,
-    RepairObstacle, Rollback, SeenMap, ServerDisk, ServerInfo, ServerRejection, SessionAttempt, SessionClass,
-    SessionGrant, SessionStatus, SettingsChange, Sharing, SlowDisk, UpgradeRequest, Versions, WORKER_MOUNT,
-    is_full, slewed,
+    Cold, DesiredState, DiskShare, DiskSpace, Downtime, Loss, LossReport, MAX_CLASS_NAME_BYTES,
+    MAX_CLASS_SETTINGS, MAX_CLASSES, MAX_CLOCK_STEP, MAX_MAP_BYTES, MAX_PATHS, NewBrick, Order, PoolChange,
+    PoolRejection, PoolReply, PoolRequest, PoolStatus, Process, ProcessVersion, RejectedBrick, RenewalNews,
+    RenewalQuery, RepairObstacle, Rollback, SeenMap, ServerDisk, ServerInfo, ServerRejection, SessionAttempt,
+    SessionClass, SessionGrant, SessionStatus, SettingsChange, Sharing, SlowDisk, UpgradeRequest, Versions,
+    WORKER_MOUNT, is_full, slewed,
 };
 pub use credential::{CredentialInfo, CredentialRequest, MAX_CREDENTIALS};
 pub use delegation::{
@@ -62,8 +62,8 @@ pub use listing::{InlineData, LeasedPage, List, MAX_DIRECTORY_BATCH, MAX_INLINE_
 pub use lock::{LockHeld, LockKind, LockMode, LockPlace, LockRange, LockRecall, LockRequest, LockWaiter};
 pub use name::{MAX_NAME_BYTES, Name, NameError};
 pub use read_lease::{
-    ChangedEntries, LEASE, LEASE_AT_LEADER, LEASE_RESUMABLE, LeasePayload, MAX_DROPPED_LEASES,
-    MAX_READ_LEASES, MAX_RECALLED_NAMES, ReadLeaseGrant, ReadLeaseRequest,
+    ChangedEntries, LeasePayload, MAX_DROPPED_LEASES, MAX_READ_LEASES, MAX_RECALLED_NAMES, ReadLeaseGrant,
+    ReadLeaseRequest,
 };
 pub use reservation::{MAX_RESERVED_RANGES, Reservation, ReservationChange};
 pub use trash::{TRASH_NAME, TrashRule, TrashSetting};

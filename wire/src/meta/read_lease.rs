@@ -13,8 +13,6 @@
 //! Lease requests and grants travel in the payload of filesystem requests and replies. A client that sends no lease
 //! request gets no lease and caches nothing.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -24,13 +22,6 @@ use crate::meta::{Attr, FileVersions, Name};
 use crate::status::Status;
 use crate::version::Since;
 
-/// How long a client may use its cache, counted from when it sent the last request that granted or renewed the lease.
-pub const LEASE: Duration = Duration::from_millis(300);
-/// How long the leader honours a lease, counted from its reply. The margin allows clock rates to differ by a tenth.
-pub const LEASE_AT_LEADER: Duration = Duration::from_millis(330);
-/// How long after their expiry a client can resume its leases. The leader keeps sending it recalls meanwhile, but does
-/// not wait for them.
-pub const LEASE_RESUMABLE: Duration = Duration::from_secs(60);
 /// The most read leases of a session. The leader recalls the oldest ones beyond that.
 pub const MAX_READ_LEASES: usize = 1_000_000;
 /// The most names of one directory in a recall.

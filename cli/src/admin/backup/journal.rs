@@ -11,9 +11,10 @@ use rustix::io::Errno;
 use tokio::runtime::Runtime;
 use wire::id::{ClusterId, Ino, JournalIndex};
 use wire::meta::{
-    Change, ClusterReply, ClusterRequest, FileKind, LEASE_AT_LEADER, MAX_PATHS, Timestamp, What,
+    Change, ClusterReply, ClusterRequest, FileKind, MAX_PATHS, Timestamp, What,
 };
 use wire::version::{Added, CLUSTER_CLOCK};
+use wire::timing::LEASE_AT_LEADER;
 
 use super::clock;
 use crate::connect::connection::{self, Admin, ClusterOptions};

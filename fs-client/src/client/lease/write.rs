@@ -16,13 +16,10 @@ use tokio::time::Instant;
 use wire::id::{DataVersion, SessionId};
 use wire::meta::{RecalledFor, WriteMode};
 
+use crate::timing::{APPEND_ENDS_WITHIN, NEXT_PART_WITHIN};
+
 /// A holder keeps a new lease for so long, so that two writers do not spend all their time on hand-overs.
 const MIN_HOLD: Duration = Duration::from_millis(10);
-/// The kernel splits some appends into several requests. Unless it reports the end of one, the next part may follow
-/// within this time.
-const NEXT_PART_WITHIN: Duration = Duration::from_secs(2);
-/// A recall waits at most so long for the end of an append.
-const MAX_DELAY: Duration = Duration::from_secs(5);
 /// For so long after another writer's recall, the file counts as contended.
 const CONTENDED_FOR: Duration = Duration::from_secs(1);
 /// Smaller writes to a contended file take turns, because one turn batches many and a shared write commits each.
@@ -185,7 +182,7 @@ impl WriteLease {
     ) -> RecallStep {
         match self.phase {
             Phase::Held { grant, since } if grant.version == version => {
-                let append_ends = self.next_part_until.unwrap_or(since).min(asked + MAX_DELAY);
+                let append_ends = self.next_part_until.unwrap_or(since).min(asked + APPEND_ENDS_WITHIN);
                 let until = if now < since + MIN_HOLD { since + MIN_HOLD } else { append_ends };
                 if by == RecalledFor::Writer {
                     self.contended_until = Some(now + CONTENDED_FOR);
@@ -234,8 +231,8 @@ mod tests {
         assert_eq!(recall(&mut lease, start + MIN_HOLD), RecallStep::Release);
         lease.used(true, start);
         assert_eq!(recall(&mut lease, start + MIN_HOLD), RecallStep::KeepUntil(start + NEXT_PART_WITHIN));
-        lease.used(true, start + MAX_DELAY);
-        assert_eq!(recall(&mut lease, start + MAX_DELAY), RecallStep::Release);
+        lease.used(true, start + APPEND_ENDS_WITHIN);
+        assert_eq!(recall(&mut lease, start + APPEND_ENDS_WITHIN), RecallStep::Release);
     }
 
     #[test]

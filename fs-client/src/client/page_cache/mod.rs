@@ -36,13 +36,12 @@ use super::api::Client;
 use super::file::{ContentToken, File};
 use crate::config::Sharing;
 use crate::locked;
+use crate::timing::CHECK_PAGES_EVERY;
 
 /// The most closed files whose pages the kernel keeps for the next open, on a shared mount.
 const MAX_CLOSED_FILES: usize = 1 << 18;
 /// The number of slots for the sizes of closed files. A file that has lost its slot has an unknown size.
 const SIZE_SLOTS: usize = 4096;
-/// The pause between two renewals of the leases of open files that have pages.
-const RENEWAL_PERIOD: Duration = Duration::from_secs(1);
 /// The pause between two checks of the kernel's size, or of whether it may rise.
 const POLL_PERIOD: Duration = Duration::from_millis(1);
 
@@ -246,7 +245,7 @@ impl PageCache {
     /// The kernel asks nothing before it uses pages for a mapping, `sendfile`, `splice` or `copy_file_range`.
     pub(crate) async fn keep_leases(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(RENEWAL_PERIOD).await;
+            tokio::time::sleep(CHECK_PAGES_EVERY).await;
             let files: Vec<_> = locked(&self.table).open.values().map(|(file, _)| file.clone()).collect();
             for file in files {
                 if let Err(error) = file.renew().await {

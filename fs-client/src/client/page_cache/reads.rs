@@ -12,9 +12,7 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use super::page_start;
-
-/// A reader checks the size within this time after the reply that wakes it. No request and no lock shows that check.
-pub(super) const CHECKS_SIZE_WITHIN: Duration = Duration::from_millis(120);
+use crate::timing::SIZE_CHECKED_WITHIN;
 
 #[derive(Debug)]
 struct Read {
@@ -57,7 +55,7 @@ impl Reads {
     pub(super) fn end(&mut self, range: &Range<u64>, now: Instant) {
         let index = self.open.iter().position(|read| read.range == *range);
         if index.is_some_and(|index| self.open.remove(index).is_overtaken) {
-            self.held_until = Some(now + CHECKS_SIZE_WITHIN);
+            self.held_until = Some(now + SIZE_CHECKED_WITHIN);
         }
     }
 
@@ -81,10 +79,10 @@ mod tests {
             reads.begin(page..2 * page, size_at_arrival);
             assert_eq!(reads.hold_size(now), size_at_arrival == 10);
             reads.size_fell(10);
-            let much_later = now + 100 * CHECKS_SIZE_WITHIN;
+            let much_later = now + 100 * SIZE_CHECKED_WITHIN;
             assert!(reads.hold_size(much_later));
             reads.end(&(page..2 * page), much_later);
-            assert!(reads.hold_size(much_later) && !reads.hold_size(much_later + CHECKS_SIZE_WITHIN));
+            assert!(reads.hold_size(much_later) && !reads.hold_size(much_later + SIZE_CHECKED_WITHIN));
         }
     }
 
@@ -96,7 +94,7 @@ mod tests {
         reads.size_fell(10);
         assert!(!reads.hold_size(now));
         reads.end(&range, now);
-        assert!(reads.hold_size(now) && !reads.hold_size(now + CHECKS_SIZE_WITHIN));
+        assert!(reads.hold_size(now) && !reads.hold_size(now + SIZE_CHECKED_WITHIN));
     }
 
     #[test]

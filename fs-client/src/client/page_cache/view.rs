@@ -17,9 +17,7 @@ use std::time::{Duration, Instant};
 use super::reads::Reads;
 use super::{page_bytes, page_start};
 use crate::client::file::{Content, ContentToken, Progress};
-
-/// A read that has started goes on within this time.
-const READ_WITHIN: Duration = Duration::from_secs(1);
+use crate::timing::READ_CONTINUES_WITHIN;
 
 /// The smallest and the largest size that the kernel may have, now or when it has applied the replies so far.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -359,7 +357,7 @@ impl KernelView {
                 self.fill(page_start(end));
             }
             // The kernel has put an append at its own end of the file. A later read drops those pages by itself.
-            let is_being_read = self.read_at.is_some_and(|at| now < at + READ_WITHIN);
+            let is_being_read = self.read_at.is_some_and(|at| now < at + READ_CONTINUES_WITHIN);
             if appends && file.size != end && is_being_read && self.filled_to > page_start(offset) {
                 from = Some(page_start(offset.min(self.allowed)));
             }
@@ -402,7 +400,7 @@ mod tests {
     use wire::id::DataVersion;
     use wire::meta::Timestamp;
 
-    use super::super::reads::CHECKS_SIZE_WITHIN;
+    use crate::timing::SIZE_CHECKED_WITHIN;
     use super::*;
 
     /// The content after so many grants to other clients.
@@ -436,10 +434,10 @@ mod tests {
         view.measured(10);
         assert!(view.pad(&first, 10));
         view.end_read(&first, now);
-        let later = now + 10 * CHECKS_SIZE_WITHIN;
+        let later = now + 10 * SIZE_CHECKED_WITHIN;
         assert!(view.holds(append, later) && !view.holds(Change::Direct { end: 10 }, later));
         view.end_read(&second, later);
-        assert!(view.holds(append, later) && !view.holds(append, later + CHECKS_SIZE_WITHIN));
+        assert!(view.holds(append, later) && !view.holds(append, later + SIZE_CHECKED_WITHIN));
     }
 
     /// Rule 6. Another client has truncated the file. The writer waits for the page of the read that is to be padded.

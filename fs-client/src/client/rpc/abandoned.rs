@@ -7,7 +7,7 @@
 //!    (`lease_is_kept_until_a_failed_write_is_cancelled`).
 //! 2. A write stops counting when its head has cancelled it, when its session has ended, or when its chain has a new
 //!    epoch. Bricks reject its attempts in each of these cases.
-//! 3. A client that reaches only the namespace blocks the file for at most [`LONGEST_WAIT`]
+//! 3. A client that reaches only the namespace blocks the file for at most [`WRITE_DELIVERED_WITHIN`]
 //!    (`lease_is_released_at_last_if_the_head_stays_unreachable`).
 
 use std::collections::{BTreeSet, HashMap};
@@ -25,12 +25,10 @@ use wire::version::{Added, LAYERS};
 
 use super::Rpc;
 use crate::error::Error;
+use crate::timing::WRITE_DELIVERED_WITHIN;
 
 /// The pause after a round in which a head has not answered.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
-/// How long the client tries to cancel a write. The connections of its attempts have ended by then, and a head that had
-/// stalled for so long has left its chain.
-const LONGEST_WAIT: Duration = Duration::from_secs(300);
 
 /// The abandoned writes, each with its file.
 #[derive(Debug, Default)]
@@ -115,7 +113,8 @@ impl Rpc {
             if !is_cancelled {
                 unanswered.insert(chain);
             }
-            let is_overdue = since.entry(write.writer).or_insert_with(Instant::now).elapsed() >= LONGEST_WAIT;
+            let is_overdue =
+                since.entry(write.writer).or_insert_with(Instant::now).elapsed() >= WRITE_DELIVERED_WITHIN;
             if is_overdue {
                 tracing::warn!(inode = %file, chunk = %write.key, "stopped trying to cancel a failed write");
             }

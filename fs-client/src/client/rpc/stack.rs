@@ -14,10 +14,11 @@ use wire::brick::Remote;
 use wire::chunk::ChunkKey;
 use wire::coded::CodedLayout;
 use wire::id::Ino;
-use wire::layer::{self, ChunkLayer, Holes, LIST_LIFETIME, Layer, Placement};
+use wire::layer::{self, ChunkLayer, Holes, Layer, Placement};
 use wire::layout::FileLayout;
 use wire::meta::Attr;
 use wire::ranges::Ranges;
+use wire::timing::LIST_LIFETIME;
 
 use super::Rpc;
 use super::session::{RequestTime, slept};

@@ -14,11 +14,10 @@ use crate::config::Sharing;
 use crate::mount::kernel::{Operation, SavedReply};
 use crate::mount::{Mount, changes};
 use crate::saved::{Attachments, HandoverError, boot_time};
+use crate::timing::NEXT_PART_WITHIN;
 
 /// The time limit of the flush before the pause.
 const FLUSH_LIMIT: Duration = Duration::from_secs(30);
-/// The longest wait for the rest of appends that the kernel has split.
-const APPEND_LIMIT: Duration = Duration::from_secs(2);
 /// The pause between two checks for running requests.
 const DRAIN_PERIOD: Duration = Duration::from_millis(1);
 
@@ -148,7 +147,8 @@ impl Mount {
         loop {
             // Read first, because a write announces its next part before it ends.
             let is_idle = self.server.handles_only(request);
-            let appending = if begun.elapsed() < APPEND_LIMIT { self.client.appending() } else { Vec::new() };
+            let appending =
+                if begun.elapsed() < NEXT_PART_WITHIN { self.client.appending() } else { Vec::new() };
             if is_idle && appending.is_empty() && self.server.seal() {
                 return Ok(());
             }

@@ -11,11 +11,12 @@ use tokio::time::Instant;
 use wire::id::Ino;
 use wire::meta::Name;
 
+use super::Lent;
 use super::names::{Loan, Target};
-use super::{Lent, MARGIN};
 use crate::config::Sharing;
 use crate::locked;
 use crate::mount::kernel::{Observer, Reply};
+use crate::timing::LOAN_MARGIN;
 
 /// A change of a lent name that the kernel may not have applied yet.
 #[derive(Debug)]
@@ -98,7 +99,7 @@ impl Drop for LocalChange {
         for Entry { dir, .. } in &self.entries {
             // Threads outside the mount's PID namespace all have the number 0.
             if was_lent && self.is_applied && thread != 0 {
-                let change = Unapplied { thread, dir: *dir, obstacle, until: now + MARGIN };
+                let change = Unapplied { thread, dir: *dir, obstacle, until: now + LOAN_MARGIN };
                 lent.returning.change(|changes| changes.push(change));
             }
             lent.change_names(*dir, |names| {

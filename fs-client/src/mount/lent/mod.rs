@@ -44,6 +44,7 @@ use super::root::{Root, node_of};
 use crate::client::{Borrower, Client, Cover, PageCache};
 use crate::config::Sharing;
 use crate::locked;
+use crate::timing::{LOAN_MARGIN, LOAN_OVERRUN};
 use local::Returning;
 use names::LentNames;
 use refresh::Recalled;
@@ -51,11 +52,6 @@ pub(super) use replies::AttrReply;
 use rights::KernelRights;
 pub(super) use rights::ReplyKind;
 
-/// A loan ends so long before its lease. The kernel starts counting only when the requesting thread runs again, and
-/// rounds up to clock ticks.
-const MARGIN: Duration = Duration::from_millis(120);
-/// The mount takes a loan back for so long after its end, in case the thread took longer.
-const LATE: Duration = Duration::from_secs(1);
 /// The pause between two sweeps of the table, while it has loans.
 const SWEEP_PERIOD: Duration = Duration::from_secs(1);
 const SHARDS: usize = 64;
@@ -87,7 +83,7 @@ impl Shard {
 
     /// Returns whether any loan is left.
     fn sweep(&mut self, now: Instant) -> bool {
-        self.attributes.retain(|_, loan| now < loan.until + LATE);
+        self.attributes.retain(|_, loan| now < loan.until + LOAN_OVERRUN);
         self.directories.retain(|_, names| {
             names.sweep(now);
             !names.is_empty()

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use wire::id::Ino;
 use wire::meta::{Attr, FileKind, Name};
 
-use super::{LATE, MARGIN};
+use crate::timing::{LOAN_MARGIN, LOAN_OVERRUN};
 
 /// The longest wait for the invalidation of a name whose loan should have expired.
 const PATIENCE: Duration = Duration::from_millis(20);
@@ -183,7 +183,7 @@ impl LentNames {
             return self.clear(id);
         }
         for obstacle in self.obstacles.iter_mut().filter(|obstacle| obstacle.id == id) {
-            (obstacle.cause, obstacle.until) = (Cause::Returning, obstacle.until.min(now + MARGIN));
+            (obstacle.cause, obstacle.until) = (Cause::Returning, obstacle.until.min(now + LOAN_MARGIN));
         }
     }
 
@@ -193,7 +193,7 @@ impl LentNames {
 
     /// Drops what the kernel can no longer have.
     pub(super) fn sweep(&mut self, now: Instant) {
-        self.covered.retain(|_, loan| now < loan.until + LATE);
+        self.covered.retain(|_, loan| now < loan.until + LOAN_OVERRUN);
         self.drop_expired(now);
     }
 
@@ -201,7 +201,7 @@ impl LentNames {
         self.unchecked.retain(|_, loan| now < loan.until);
         self.obstacles.retain(|obstacle| match obstacle.cause {
             // A directory's name is waited out, and nothing is left to wait for.
-            Cause::Stale(_, Target::Absent | Target::Other(_)) => now < obstacle.until + LATE,
+            Cause::Stale(_, Target::Absent | Target::Other(_)) => now < obstacle.until + LOAN_OVERRUN,
             _ => now < obstacle.until,
         });
     }
@@ -237,7 +237,7 @@ impl LentNames {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use wire::meta::LEASE;
+    use wire::timing::LEASE;
 
     use super::*;
 
@@ -273,14 +273,14 @@ mod tests {
     fn a_loan_that_began_late_is_invalidated_too() {
         let now = Instant::now();
         let (mut names, loan) = lent(now);
-        let late = loan.until + LATE / 2;
+        let late = loan.until + LOAN_OVERRUN / 2;
         names.sweep(late);
         names.changed(&name("a"), || 1);
         assert!(matches!(names.next_step(late), Step::Invalidate(_)));
         assert_eq!(names.next_step(late), Step::Wait(late + PATIENCE));
         assert_eq!(names.next_step(late + PATIENCE), Step::Pass, "the invalidation may wait for the caller");
         let (mut names, _) = lent(now);
-        names.sweep(loan.until + LATE);
+        names.sweep(loan.until + LOAN_OVERRUN);
         assert!(names.is_empty());
     }
 
@@ -318,7 +318,7 @@ mod tests {
         assert!(names.is_open(), "the next request has the lock");
         names.close_for_change(2, loan.until);
         names.end_change(2, true, now);
-        let returning = Obstacle { id: 2, until: now + MARGIN, cause: Cause::Returning };
+        let returning = Obstacle { id: 2, until: now + LOAN_MARGIN, cause: Cause::Returning };
         assert_eq!(names.next_step(now), Step::Invalidate(vec![returning]));
     }
 }

@@ -15,14 +15,13 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use wire::id::Ino;
 use wire::meta::{Attr, FileKind};
 
-use super::{Lent, MARGIN};
+use super::Lent;
 use crate::config::Sharing;
 use crate::error::Error;
 use crate::locked;
 use crate::mount::root::node_of;
+use crate::timing::{LOAN_MARGIN, PERMISSIONS_APPLIED_WITHIN};
 
-/// The longest wait for the kernel to apply new permissions. It applies none during a write that extends the file.
-const REFRESH_LIMIT: Duration = Duration::from_secs(2);
 const RETRY_PERIOD: Duration = Duration::from_millis(1);
 /// The unit of the pauses between two checks of an open file. They double after its open and after each recall.
 const TICK: Duration = Duration::from_secs(1);
@@ -91,7 +90,7 @@ impl Lent {
             }),
             None => self.client.runtime().spawn_blocking(move || work(&|_| ())),
         };
-        let outcome = match timeout(REFRESH_LIMIT, task).await {
+        let outcome = match timeout(PERMISSIONS_APPLIED_WITHIN, task).await {
             Ok(joined) => joined.map_err(io::Error::other).and_then(|outcome| outcome),
             Err(_) => Err(io::ErrorKind::TimedOut.into()),
         };
@@ -113,13 +112,13 @@ impl Lent {
                     }
                 }
                 // No older reply is on its way to give the kernel the inode.
-                None if begun.elapsed() >= MARGIN => {
+                None if begun.elapsed() >= LOAN_MARGIN => {
                     self.rights.assume(attr);
                     break;
                 }
                 None => {}
             }
-            if begun.elapsed() >= REFRESH_LIMIT {
+            if begun.elapsed() >= PERMISSIONS_APPLIED_WITHIN {
                 return Err(io::ErrorKind::TimedOut.into());
             }
             std::thread::sleep(RETRY_PERIOD);

@@ -11,16 +11,18 @@ use std::time::Duration;
 use rustix::io::Errno;
 use tokio::time::Instant;
 use wire::id::Ino;
-use wire::meta::{Attr, FileKind, LEASE, Name};
+use wire::meta::{Attr, FileKind, Name};
+use wire::timing::LEASE;
 
 use super::names::{Loan, Target};
-use super::{AttributeLoan, Lent, MARGIN, ReplyKind};
+use super::{AttributeLoan, Lent, ReplyKind};
 use crate::client::{Borrower, Cover};
 use crate::config::Sharing;
 use crate::mount::caching::Validity;
 use crate::mount::kernel::{Listing, Reply};
 use crate::mount::lookups::PendingLookup;
 use crate::mount::root::node_of;
+use crate::timing::LOAN_MARGIN;
 
 /// A name is lent when its directory and its inode have not changed for so long. Taking a name back costs more
 /// than a lookup.
@@ -32,7 +34,7 @@ const EXCLUSIVE_EXTENSION: Duration = Duration::from_secs(30);
 
 /// The time for which the kernel may cache a loan that ends at `until`.
 fn time_left(until: Option<Instant>) -> Duration {
-    until.map_or(Duration::ZERO, |until| until.saturating_duration_since(Instant::now() + MARGIN))
+    until.map_or(Duration::ZERO, |until| until.saturating_duration_since(Instant::now() + LOAN_MARGIN))
 }
 
 /// The loans of one reply. It is dropped after the reply.
@@ -62,11 +64,11 @@ impl Offer<'_> {
         let takes = |covered: Instant| {
             let end = if is_shared { covered } else { covered + EXCLUSIVE_EXTENSION };
             let mut shard = lent.shard(attr.ino);
-            if now + MARGIN < end && lent.is_lending() && shard.is_open(attr.ino) {
+            if now + LOAN_MARGIN < end && lent.is_lending() && shard.is_open(attr.ino) {
                 let new = AttributeLoan { until: end, arrives_by: None, is_file };
                 let loan = shard.attributes.entry(attr.ino).or_insert(new);
                 loan.until = loan.until.max(end);
-                loan.arrives_by = loan.arrives_by.max((kind == ReplyKind::ByName).then(|| now + MARGIN));
+                loan.arrives_by = loan.arrives_by.max((kind == ReplyKind::ByName).then(|| now + LOAN_MARGIN));
                 until = Some(end);
             }
             until.is_some()
@@ -97,7 +99,7 @@ impl Offer<'_> {
             let end = of_target.map_or(cover.until, |other| other.until.min(cover.until));
             // Programs walk through the directories that they fill.
             let is_on_path = cover.is_delegation && matches!(target, Target::Directory(_));
-            if now + MARGIN < end && (is_on_path || is_quiet(&cover)) {
+            if now + LOAN_MARGIN < end && (is_on_path || is_quiet(&cover)) {
                 let (mut shard, loan) = (lent.shard(dir), Loan { target, until: end });
                 let is_lent = lent.is_lending() && shard.directories.entry(dir).or_default().lend(name, loan);
                 until = is_lent.then_some(end);
@@ -155,7 +157,7 @@ impl Offer<'_> {
     }
 
     fn is_late(&self) -> bool {
-        self.begun.is_some_and(|begun| begun.elapsed() > MARGIN / 2)
+        self.begun.is_some_and(|begun| begun.elapsed() > LOAN_MARGIN / 2)
     }
 }
 
@@ -168,7 +170,7 @@ impl Drop for Offer<'_> {
                 let mut shard = lent.shard(ino);
                 shard
                     .attributes
-                    .insert(ino, AttributeLoan { until: now, arrives_by: Some(now + MARGIN), is_file });
+                    .insert(ino, AttributeLoan { until: now, arrives_by: Some(now + LOAN_MARGIN), is_file });
                 lent.take_back(&mut shard, ino);
             }
             for (dir, name, target) in self.names.drain(..) {

@@ -22,9 +22,7 @@ use wire::meta::{Attr, Ownership};
 
 use super::SHARDS;
 use crate::locked;
-
-/// A request arrives within this time after the kernel has checked its call.
-const REQUEST_WITHIN: Duration = Duration::from_secs(60);
+use crate::timing::REQUEST_ARRIVES_WITHIN;
 
 /// The kind of a reply with attributes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -176,7 +174,9 @@ impl KernelRights {
     pub(super) fn has_checked(&self, present: &Attr) -> bool {
         self.shard(present.ino).get(&present.ino).is_some_and(|inode| {
             inode.rights.ownership() == Ownership::of(present)
-                && inode.changed_at.is_none_or(|at| inode.is_applied && at.elapsed() >= REQUEST_WITHIN)
+                && inode
+                    .changed_at
+                    .is_none_or(|at| inode.is_applied && at.elapsed() >= REQUEST_ARRIVES_WITHIN)
         })
     }
 }
@@ -234,11 +234,11 @@ mod tests {
         assert!(rights.has_checked(&attr(5, 9, 0, 3)), "the kernel refreshes the permission bits itself");
         assert!(!rights.has_checked(&new) && !rights.has_checked(&attr(0o1007, 9, 0, 3)));
         rights.note(&new, ByNumber);
-        tokio::time::advance(REQUEST_WITHIN).await;
+        tokio::time::advance(REQUEST_ARRIVES_WITHIN).await;
         assert!(!rights.has_checked(&new), "the kernel may have ignored the reply");
         rights.confirm(INO, (7, 0, 0));
         assert!(!rights.has_checked(&new), "the check may have preceded the refresh");
-        tokio::time::advance(REQUEST_WITHIN).await;
+        tokio::time::advance(REQUEST_ARRIVES_WITHIN).await;
         assert!(rights.has_checked(&new));
     }
 

@@ -20,11 +20,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 use wire::id::{MapEpoch, NodeId, SessionId};
 use wire::meta::{SessionAttempt, SessionClass};
+use wire::timing::REQUEST_APPLIED_WITHIN;
 
 use crate::config::Ttls;
 
-/// How long an attempt to open a session is remembered. No request is in flight for so long.
-const ATTEMPT_RETENTION: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone, Copy)]
 struct LiveSession {
@@ -87,7 +86,7 @@ impl Sessions {
 
     /// Records an attempt to open a session. Returns false if a later attempt of the same process has arrived.
     pub fn is_latest(&mut self, client: NodeId, attempt: SessionAttempt, now: Instant) -> bool {
-        self.attempts.retain(|_, (_, arrived)| now < *arrived + ATTEMPT_RETENTION);
+        self.attempts.retain(|_, (_, arrived)| now < *arrived + REQUEST_APPLIED_WITHIN);
         let is_later = |(known, _): &(SessionAttempt, Instant)| {
             known.incarnation == attempt.incarnation && known.number > attempt.number
         };

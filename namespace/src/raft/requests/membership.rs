@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
-use wire::meta::{ClusterReply, LEASE_AT_LEADER, ServerRejection};
+use wire::meta::{ClusterReply, ServerRejection};
 use wire::net::{Endpoint, Role};
 use wire::status::Status;
+use wire::timing::LEASE_AT_LEADER;
 
 use crate::config::ServerId;
 use crate::raft::Servers;

@@ -12,6 +12,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use wire::id::Ino;
 use wire::map::ROLLBACK_EPOCH_GAP;
 use wire::meta::{Attr, FLAGS_XATTR, FsReply, FsRequest, LeaseRequest};
+use wire::timing::REQUEST_APPLIED_WITHIN;
 use wire::version::DIRECTORY_BATCHES;
 
 use super::super::guards;
@@ -40,8 +41,6 @@ const ASKED: Duration = Duration::from_secs(2);
 const MOST_ASKED: Duration = Duration::from_secs(60);
 /// Either time starts from its least again if the last one ended this long ago. Hourly snapshots recall every delegation.
 const FORGOTTEN: Duration = Duration::from_secs(600);
-/// How long the client acquires no delegation after a change with an unknown outcome, which may still be applied.
-const DOUBT: Duration = Duration::from_secs(120);
 /// Most names and inodes that are known.
 const MOST: usize = 200_000;
 /// Directories of which it is remembered how often others needed them.
@@ -260,7 +259,7 @@ impl Drop for Calling<'_> {
         }
         let mut state = locked(&self.delegations.state);
         if !self.dirs.is_empty() {
-            state.not_before = Some(Instant::now() + DOUBT);
+            state.not_before = Some(Instant::now() + REQUEST_APPLIED_WITHIN);
         }
         if let Some(ino) = self.changes {
             state.spoil(ino);

@@ -7,10 +7,11 @@ use bytes::Bytes;
 use tokio::time::{Instant, timeout, timeout_at};
 use wire::id::{DirCookie, Ino, SessionId};
 use wire::meta::{
-    Attr, AttrChanges, DelegatedOp, DiskSpace, FileKind, KernelCheck, LEASE, MAX_SYMLINK_BYTES,
-    MAX_UNFLUSHED_STEPS, Name, NewInode, RenameMode, SeenEntry, SetTime, Timestamp,
+    Attr, AttrChanges, DelegatedOp, DiskSpace, FileKind, KernelCheck, MAX_SYMLINK_BYTES, MAX_UNFLUSHED_STEPS,
+    Name, NewInode, RenameMode, SeenEntry, SetTime, Timestamp,
 };
 use wire::status::FsError;
+use wire::timing::LEASE;
 
 use super::super::{Cover, Listed, guards};
 use super::{Namespace, State, When};
@@ -18,10 +19,7 @@ use crate::error::Error;
 use crate::locked;
 use crate::metrics::add;
 use crate::stuck::waiting_for;
-
-/// An operation runs locally only if the client has reached the namespace within this time. A partitioned client may
-/// lose the delegation, and others may create the same names. This limits the loss to the operations of this time.
-const HEARD: Duration = Duration::from_secs(1);
+use crate::timing::DELEGATION_USED_UNHEARD_FOR;
 
 fn failed<T>(error: FsError) -> Option<Result<T, Error>> {
     Some(Err(error.into()))
@@ -87,10 +85,10 @@ impl Namespace {
     /// Whether the client has reached the namespace recently. If no flush proves that, it triggers a renewal in time.
     fn is_heard(&self) -> bool {
         let silent = self.rpc.session.silent_for();
-        if silent >= HEARD / 2 {
+        if silent >= DELEGATION_USED_UNHEARD_FOR / 2 {
             self.rpc.session.hurry.notify_one();
         }
-        silent < HEARD
+        silent < DELEGATION_USED_UNHEARD_FOR
     }
 
     /// Returns when it has, or where nothing is done without asking.
@@ -104,7 +102,7 @@ impl Namespace {
                 return;
             }
             waiting_for(|| "the namespace to answer a session renewal".to_owned());
-            let _ = timeout(HEARD, renewed).await;
+            let _ = timeout(DELEGATION_USED_UNHEARD_FOR, renewed).await;
         }
     }
 

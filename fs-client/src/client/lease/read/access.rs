@@ -8,10 +8,11 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use wire::id::{CallSeq, Ino, SessionId};
 use wire::meta::{
-    Attr, FileVersions, FsReply, FsRequest, LEASE, LeasePayload, MetaCall, MetaReply, MetaRequest, Name,
+    Attr, FileVersions, FsReply, FsRequest, LeasePayload, MetaCall, MetaReply, MetaRequest, Name,
     ReadLeaseGrant,
 };
 use wire::status::FsError;
+use wire::timing::LEASE;
 
 use super::super::Namespace;
 use crate::client::rpc::LongPoll;

@@ -5,7 +5,8 @@
 
 use tokio::time::Instant;
 use wire::id::Ino;
-use wire::meta::{LEASE_RESUMABLE, MAX_READ_LEASES};
+use wire::meta::MAX_READ_LEASES;
+use wire::timing::LEASE_RESUMABLE;
 
 use super::{Leases, State};
 

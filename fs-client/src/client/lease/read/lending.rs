@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use wire::id::Ino;
-use wire::meta::{Attr, ChangedEntries, DelegatedOp, FsRequest, LEASE, Name, Timestamp};
+use wire::meta::{Attr, ChangedEntries, DelegatedOp, FsRequest, Name, Timestamp};
+use wire::timing::LEASE;
 use wire::version::NAMED_RECALLS;
 
 use super::super::Namespace;

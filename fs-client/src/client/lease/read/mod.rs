@@ -5,7 +5,7 @@
 //! 2. A reply is not cached if its request preceded a recall of the inode, or the reply to this client's own change
 //!    (`an_old_answer_is_not_kept`).
 //! 3. An inode is not cached while this client's change to it is in flight (`a_change_from_here_is_seen_here`). A
-//!    change with an unknown outcome may still be applied, so nothing is cached for [`DOUBT`] after it
+//!    change with an unknown outcome may still be applied, so nothing is cached for [`REQUEST_APPLIED_WITHIN`] after it
 //!    (`a_change_in_doubt_ends_all_knowledge`).
 //! 4. When this client changes a directory, its other entries stay cached unless another client has changed it
 //!    meanwhile. So does the fact that they are complete (`names_are_known_on_after_a_change_from_here`).
@@ -35,11 +35,13 @@ use tokio::time::Instant;
 use wire::id::Ino;
 use wire::meta::volume::SNAPSHOTS_NAME;
 use wire::meta::{
-    Attr, FileKind, FileVersions, FsReply, FsRequest, LEASE, LEASE_AT_LEADER, LEASE_RESUMABLE, LeasePayload,
-    LeaseRequest, Name, ReadLeaseGrant, ReadLeaseRequest, TRASH_NAME, Timestamp,
+    Attr, FileKind, FileVersions, FsReply, FsRequest, LeasePayload, LeaseRequest, Name, ReadLeaseGrant,
+    ReadLeaseRequest, TRASH_NAME, Timestamp,
 };
+use wire::timing::{LEASE, LEASE_AT_LEADER, LEASE_RESUMABLE, REQUEST_APPLIED_WITHIN};
 
 use crate::client::rpc::slept;
+use crate::timing::{RENEW_BEFORE, SUSPEND_NOTICED_ABOVE};
 use lending::Borrowers;
 pub(crate) use lending::{Borrower, Cover};
 use listing::Position;
@@ -49,14 +51,8 @@ pub(super) use saved::SavedLeases;
 use scans::Scans;
 use walks::Walks;
 
-/// Longer than a call can be under way.
-const DOUBT: Duration = Duration::from_secs(120);
 /// The number of hash buckets. A change of one inode counts as a change of all inodes in its bucket.
 const BUCKETS: usize = 1 << 16;
-/// A lease in use is renewed when it has less than this time left. The kernel can cache only under a fresh lease.
-const RENEWED: Duration = Duration::from_millis(240);
-/// Less than clocks differ by when they are read one after the other.
-const NAP: Duration = Duration::from_millis(10);
 /// The most extended attributes that are cached for one inode.
 const MAX_XATTRS: usize = 16;
 /// The longest value that is cached, in bytes.
@@ -229,7 +225,7 @@ impl State {
 
     /// Whether the cache may be used.
     fn is_valid(&self) -> bool {
-        Instant::now() < self.until && slept() < self.slept + NAP
+        Instant::now() < self.until && slept() < self.slept + SUSPEND_NOTICED_ABOVE
     }
 
     fn known(&self, ino: Ino) -> Option<&Known> {
@@ -453,7 +449,7 @@ impl Leases {
     /// Whether the caller must renew the leases. Only one caller gets `true`.
     fn is_to_be_renewed(&self) -> bool {
         let until = self.read().until;
-        until < Instant::now() + RENEWED && !self.is_renewing.swap(true, Ordering::Relaxed)
+        until < Instant::now() + RENEW_BEFORE && !self.is_renewing.swap(true, Ordering::Relaxed)
     }
 
     /// Whether the leader may have leases of this session that are valid, or that it can make valid again.
@@ -570,7 +566,7 @@ impl Drop for Asking<'_> {
             return;
         }
         let mut state = self.leases.write();
-        state.doubt_until = Instant::now() + DOUBT;
+        state.doubt_until = Instant::now() + REQUEST_APPLIED_WITHIN;
         state.forget_all();
         self.end_changes(&mut state);
     }

@@ -232,7 +232,7 @@ async fn a_change_in_doubt_ends_all_knowledge() {
     assert_eq!(known(&leases), None);
     tell(leases.ask(&lookup()).unwrap(), 1);
     assert_eq!(known(&leases), None, "it may come yet");
-    tokio::time::advance(DOUBT).await;
+    tokio::time::advance(REQUEST_APPLIED_WITHIN).await;
     tell(leases.ask(&lookup()).unwrap(), 1);
     assert_eq!(known(&leases), Some(1));
 }

@@ -7,7 +7,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use wire::id::Ino;
-use wire::meta::{ChangedEntries, LEASE_RESUMABLE, MAX_RECALLED_NAMES};
+use wire::meta::{ChangedEntries, MAX_RECALLED_NAMES};
+use wire::timing::LEASE_RESUMABLE;
 
 /// The most inodes in one reply. The rest follows its acknowledgement.
 pub(super) const INODES_PER_REPLY: usize = 4096;

@@ -38,8 +38,9 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use wire::id::{Ino, SessionId};
-use wire::meta::{ChangedEntries, LEASE_AT_LEADER, MAX_READ_LEASES};
+use wire::meta::{ChangedEntries, MAX_READ_LEASES};
 use wire::version::NAMED_RECALLS;
+use wire::timing::LEASE_AT_LEADER;
 
 use crate::store::Batch;
 use changes::{MAX_PAUSE, RecentChanges};

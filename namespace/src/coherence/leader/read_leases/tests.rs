@@ -1,7 +1,8 @@
 #![allow(clippy::unwrap_used)]
 
 use proptest::prelude::*;
-use wire::meta::{LEASE_RESUMABLE, MAX_RECALLED_NAMES, Name};
+use wire::meta::{MAX_RECALLED_NAMES, Name};
+use wire::timing::LEASE_RESUMABLE;
 
 use super::changes::MIN_PAUSE;
 use super::*;
