@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use files::version;
 use plan::accounting::Entry;
-use plan::admission::Rejection;
+use plan::admission::{Rejection, Subject};
 use plan::dependency::Outcome;
 use plan::slurm::State;
 use plan::{JobId, NewJob, Ranges, TaskRange};
@@ -17,9 +17,6 @@ use queue::claims;
 use queue::view::View;
 
 use crate::{Failure, accounting};
-
-/// The subject of a rejection.
-pub(crate) const SUBJECT: &str = "--dependency";
 
 /// The outcome in the accounting lines of one job that is over.
 fn of_entries(entries: &[Entry]) -> Option<Outcome> {
@@ -62,7 +59,7 @@ pub(crate) fn of_jobs(view: &View, jobs: &BTreeSet<JobId>) -> Result<BTreeMap<Jo
 
 /// Notes the outcomes in a job's dependencies. It rejects a dependency on an outcome that nobody will ever know.
 pub(crate) fn note(view: &View, new: &mut NewJob) -> Result<Result<(), Rejection>, Failure> {
-    let reject = |text: String| Ok(Err(Rejection { text, subject: SUBJECT.into() }));
+    let reject = |text: String| Ok(Err(Rejection { text, subject: Subject::Dependency }));
     if let Some(fault) = new.waits.fault() {
         return reject(fault);
     }

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use files::pattern;
-use plan::admission::Rejection;
+use plan::admission::{Rejection, Subject};
 use plan::config::resources::{self, RESERVE_MEMORY, Value};
 use plan::config::settings::Settings;
 use plan::ids::plain_number;
@@ -136,7 +136,10 @@ fn apply_request(options: &Options, request: &mut Request, settings: &Settings) 
     match (&mut request.checkpoint, options.occasions) {
         (Some(checkpoint), Some(occasions)) => (checkpoint.movable, checkpoint.interval_s) = occasions,
         (None, Some(occasions)) if occasions != (false, Some(0)) => {
-            return Err(Rejection { text: "option -c needs -ckpt".into(), subject: "-c".into() });
+            return Err(Rejection {
+                text: "option -c needs -ckpt".into(),
+                subject: Subject::Other("-c".into()),
+            });
         }
         _ => {}
     }
@@ -151,7 +154,8 @@ fn requests(
     let mut all = BTreeMap::new();
     for asked in asked {
         let parsed = settings.parse_request(&asked.name, &asked.value);
-        let (name, value) = parsed.map_err(|text| Rejection { text, subject: asked.name.clone() })?;
+        let subject = || Subject::Resource { name: asked.name.clone(), asked_as: asked.asked_as };
+        let (name, value) = parsed.map_err(|text| Rejection { text, subject: subject() })?;
         all.insert(name, (value, asked.clone()));
     }
     let own_amount = |name: &str| all.get(name).filter(|(_, asked)| !asked.is_default)?.0.amount();
@@ -230,7 +234,7 @@ fn resolve(list: &[String], new: &NewJob, queue: Option<&Queue>) -> Vec<JobId> {
 }
 
 fn check_arrays(new: &NewJob, queue: Option<&Queue>) -> Result<(), Rejection> {
-    let reject = |text: String| Err(Rejection { text, subject: "-hold_jid_ad".into() });
+    let reject = |text: String| Err(Rejection { text, subject: Subject::Other("-hold_jid_ad".into()) });
     let Some(own) = new.array else { return reject("option -hold_jid_ad needs an array job (-t)".into()) };
     let mut others = new.waits.arrays.iter().filter_map(|id| queue?.jobs.get(id)).map(|job| &job.new);
     // With different steps the last tasks differ, but each stands for the other's.

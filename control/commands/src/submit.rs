@@ -16,7 +16,7 @@ use files::user_key::UserKey;
 use files::users::{self, Person};
 use files::watch::POLL;
 use files::{At, drop_box, names, rollback, version};
-use plan::admission::Rejection;
+use plan::admission::{Rejection, Subject};
 use plan::config::settings::Settings;
 use plan::ids::plain_number;
 use plan::planner::{self, Assume};
@@ -43,9 +43,6 @@ const CLAIMS_MAX: u32 = 100;
 pub(crate) const TOO_MANY_JOBS: u8 = 25;
 /// Marks a claim that will never become a job.
 const VOID_CLAIM_MODE: u32 = 0o444;
-
-/// The subject of the rejection of a priority.
-pub(crate) const PRIORITY: &str = "the priority";
 
 /// The cluster doesn't take the job as it is asked for; what can't even be asked is a plain [`Failure`].
 pub(crate) fn unable(reason: impl std::fmt::Display) -> Failure {
@@ -150,10 +147,12 @@ impl Submitter {
                 .is_operator
         {
             let text = "only an operator may raise a priority above 0".into();
-            return Ok(Err(Rejection { text, subject: PRIORITY.into() }));
+            return Ok(Err(Rejection { text, subject: Subject::Priority }));
         }
         spec.take_over(&new);
-        Ok(spec.fault().map_or(Ok(()), |text| Err(Rejection { text, subject: "the job".into() })))
+        Ok(spec
+            .fault()
+            .map_or(Ok(()), |text| Err(Rejection { text, subject: Subject::Other("the job".into()) })))
     }
 
     /// Does what `-w` asks for. False if the job is not to be submitted.

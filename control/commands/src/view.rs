@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use files::layout::Layout;
 use files::users::{self, Person};
 use plan::NewJob;
-use plan::admission::{self, Rejection};
+use plan::admission::{self, Rejection, Subject};
 use plan::config::gates;
 use plan::config::resources::IMAGE;
 use plan::config::settings::{InForce, Member, Settings};
@@ -36,10 +36,15 @@ pub(crate) fn admit(
     owner: &Person,
 ) -> Result<Result<(), Rejection>, Failure> {
     if let Some(Err(error)) = new.request.image().map(|name| Image::find(layout.root(), name)) {
-        return Ok(Err(Rejection { text: format!("job rejected: {error}"), subject: IMAGE.into() }));
+        return Ok(Err(Rejection {
+            text: format!("job rejected: {error}"),
+            subject: Subject::Other(IMAGE.into()),
+        }));
     }
     match gates::check_resources(layout, settings, new.request.hard.keys().chain(new.request.soft.keys())) {
-        Err(files::Error::Refused(text)) => return Ok(Err(Rejection { text, subject: "-l".into() })),
+        Err(files::Error::Refused(text)) => {
+            return Ok(Err(Rejection { text, subject: Subject::Other("-l".into()) }));
+        }
         other => other?,
     }
     let groups = if settings.access_lists.is_empty() { Vec::new() } else { users::groups_of(owner)? };

@@ -15,12 +15,67 @@ use crate::request::Request;
 pub struct Rejection {
     /// The message for the user.
     pub text: String,
-    /// The name that the job gave, so that `qsub` can say on which line.
-    pub subject: String,
+    /// The part of the job that has caused it.
+    pub subject: Subject,
 }
 
-fn reject<T>(subject: &str, text: String) -> Result<T, Rejection> {
-    Err(Rejection { text, subject: subject.to_owned() })
+/// The part of a job that is refused.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Subject {
+    /// A dependency on the outcome of another job.
+    Dependency,
+    /// The priority.
+    Priority,
+    /// A host that does not exist.
+    UnknownHost,
+    /// A queue that does not exist.
+    UnknownQueue(String),
+    /// A queue that the owner may not use.
+    ClosedQueue(String),
+    /// A project that does not exist, or that the owner may not use.
+    Project(String),
+    /// A resource that does not exist, or its value.
+    Resource {
+        /// The name that the job gave.
+        name: String,
+        /// How the job asked for it.
+        asked_as: AskedAs,
+    },
+    /// Any other option or name.
+    Other(String),
+}
+
+/// The kind of option that asks for a resource.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AskedAs {
+    /// `-l`, or an option for one built-in resource.
+    Plain,
+    /// Slurm's `--constraint`.
+    Feature,
+    /// Slurm's `--licenses`.
+    License,
+    /// Slurm's `--gres`, or one of its options for GPUs.
+    Generic,
+}
+
+impl Subject {
+    /// The word by which `qsub` finds the line of the script.
+    pub fn word(&self) -> Option<&str> {
+        match self {
+            Subject::Dependency => Some("--dependency"),
+            Subject::Priority => None,
+            Subject::UnknownHost => Some("hostname"),
+            Subject::UnknownQueue(name)
+            | Subject::ClosedQueue(name)
+            | Subject::Project(name)
+            | Subject::Resource { name, .. }
+            | Subject::Other(name) => Some(name),
+        }
+    }
+}
+
+fn reject<T>(subject: Subject, text: String) -> Result<T, Rejection> {
+    Err(Rejection { text, subject })
 }
 
 /// Whether a host meets `@group` or an expression.
@@ -100,7 +155,7 @@ pub fn admit(
 ) -> Result<(), Rejection> {
     let request = &*new.request;
     if let Some(fault) = new.fault() {
-        return reject(&new.name, fault);
+        return reject(Subject::Other(new.name.clone()), fault);
     }
     check_places(settings, request, hosts)?;
     if let Some(ckpt) =
@@ -108,7 +163,7 @@ pub fn admit(
     {
         let name = &ckpt.name;
         return reject(
-            name,
+            Subject::Other(name.clone()),
             format!("job rejected: the requested checkpointing environment \"{name}\" does not exist"),
         );
     }
@@ -116,24 +171,30 @@ pub fn admit(
     if let Some(name) = request.parallel.as_ref().map(|pe| &pe.name) {
         if environments(settings, request).next().is_none() {
             return reject(
-                name,
+                Subject::Other(name.clone()),
                 format!("job rejected: the requested parallel environment \"{name}\" does not exist"),
             );
         }
         if !environments(settings, request).any(|pe| settings.admits(&pe.user_lists, &pe.xuser_lists, member))
         {
             return reject(
-                name,
+                Subject::Other(name.clone()),
                 format!("job rejected: {user} has no access to the parallel environment \"{name}\""),
             );
         }
     }
     if let Some(name) = &request.project {
         let Some(project) = settings.projects.get(name) else {
-            return reject(name, format!("job rejected: the requested project \"{name}\" does not exist"));
+            return reject(
+                Subject::Project(name.clone()),
+                format!("job rejected: the requested project \"{name}\" does not exist"),
+            );
         };
         if !settings.admits(&project.user_lists, &project.xuser_lists, member) {
-            return reject(name, format!("job rejected: {user} has no access to the project \"{name}\""));
+            return reject(
+                Subject::Project(name.clone()),
+                format!("job rejected: {user} has no access to the project \"{name}\""),
+            );
         }
     }
     let named = settings.queues.iter().filter(|queue| is_named(settings, request, queue));
@@ -144,7 +205,7 @@ pub fn admit(
     let reasons: Option<Vec<String>> = named.map(closed_everywhere).collect();
     match reasons {
         Some(reasons) if !reasons.is_empty() => reject(
-            request.queues.first().map_or("", String::as_str),
+            Subject::ClosedQueue(request.queues.first().cloned().unwrap_or_default()),
             format!("job rejected: {user} has no access to the queue {}", reasons.join(", nor to ")),
         ),
         _ => Ok(()),
@@ -170,12 +231,15 @@ fn check_places(settings: &Settings, request: &Request, hosts: &[String]) -> Res
             if is_anywhere { selects(settings, entry, &queue.name, None) } else { hosts.iter().any(is_on) }
         });
         if !exists {
-            return reject(entry, format!("Job was rejected because job requests unknown queue \"{entry}\""));
+            return reject(
+                Subject::UnknownQueue(entry.clone()),
+                format!("Job was rejected because job requests unknown queue \"{entry}\""),
+            );
         }
     }
     match request.hard.get("hostname").map(Value::to_string) {
         Some(wanted) if wanted != "*" && !hosts.iter().any(|host| selects_host(settings, &wanted, host)) => {
-            reject("hostname", format!("job rejected: job requests unknown host \"{wanted}\""))
+            reject(Subject::UnknownHost, format!("job rejected: job requests unknown host \"{wanted}\""))
         }
         _ => Ok(()),
     }

@@ -177,12 +177,7 @@ impl Draft<'_> {
                 .map(|path| if path.contains(':') { format!(":{path}") } else { path })
         };
         let limit = |(attribute, name): (&str, &str)| {
-            let request = |seconds: u64| ResourceRequest {
-                name: name.to_owned(),
-                value: seconds.to_string(),
-                per_host: false,
-                is_default: false,
-            };
+            let request = |seconds: u64| ResourceRequest::new(name, seconds);
             template.seconds(attribute).map(|seconds| seconds.map(request)).transpose()
         };
         native.merge(Options {

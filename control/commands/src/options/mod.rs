@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use files::layout::Layout;
-use plan::admission::Rejection;
+use plan::admission::{AskedAs, Rejection};
 use plan::dependency::Conditions;
 use plan::ids::plain_number;
 use plan::request::Parallel;
@@ -50,15 +50,17 @@ pub(crate) struct ResourceRequest {
     pub per_host: bool,
     /// It comes from a request file.
     pub is_default: bool,
+    pub asked_as: AskedAs,
 }
 
 impl ResourceRequest {
-    fn new(name: &str, value: impl ToString) -> ResourceRequest {
+    pub fn new(name: &str, value: impl ToString) -> ResourceRequest {
         ResourceRequest {
             name: name.to_owned(),
             value: value.to_string(),
             per_host: false,
             is_default: false,
+            asked_as: AskedAs::Plain,
         }
     }
 
@@ -208,8 +210,9 @@ impl Options {
 
     /// The text of a rejection, with the line that has caused it.
     pub fn locate(&self, rejection: &Rejection) -> String {
-        let names =
-            |(_, line): &&(String, String)| line.split([' ', ',', '=']).any(|word| word == rejection.subject);
+        let names = |(_, line): &&(String, String)| {
+            line.split([' ', ',', '=']).any(|word| Some(word) == rejection.subject.word())
+        };
         let place =
             self.lines.iter().rev().find(names).map(|(place, _)| place).filter(|place| !place.is_empty());
         let text = files::typography::explain(rejection.text.clone(), &rejection.text);

@@ -5,9 +5,8 @@ use std::sync::Arc;
 use files::layout::Layout;
 use files::version;
 use plan::NewJob;
-use plan::admission::{self, Rejection};
+use plan::admission::{self, AskedAs, Subject};
 use plan::config::queues::QueueConfig;
-use plan::config::resources::Resource;
 use plan::config::settings::Settings;
 use plan::slurm::{PATH_MAX, TASK_NUMBER_MAX};
 use queue::submission::{Dialect, Spec};
@@ -16,8 +15,8 @@ use super::USAGE_ERROR;
 use crate::options::getopt::Given;
 use crate::options::slurm::{MEMORY, Refused, for_job};
 use crate::options::{self, Options};
-use crate::submit::{PRIORITY, Submitter};
-use crate::{Failure, UNABLE, feasible, outcomes, warn};
+use crate::submit::Submitter;
+use crate::{Failure, UNABLE, feasible, warn};
 
 /// The input variables without their prefix, and their options.
 const VARIABLES: [(&str, &str); 26] = [
@@ -81,27 +80,21 @@ const BAD_DEPENDENCY: &str = "Job dependency problem";
 const NO_SUCH_NODES: &str = "Requested node configuration is not available";
 
 /// Slurm's words for a rejection. Empty if it has none.
-fn words_for(Rejection { subject, .. }: &Rejection, options: &Options, settings: &Settings) -> &'static str {
-    let job = options.slurm.clone().unwrap_or_default();
-    let is_in = |list: &str| list.split([',', ':', '&']).any(|name| name == subject);
-    match subject.as_str() {
-        "" => "",
-        outcomes::SUBJECT => BAD_DEPENDENCY,
-        PRIORITY => "Invalid --nice value",
-        "hostname" => "Invalid node name specified",
-        _ if options.queues.iter().flatten().any(|queue| queue == subject) => {
-            match settings.queue_index(subject) {
-                Some(_) => "User's group not permitted to use this partition",
-                None => "Invalid partition name specified",
-            }
-        }
-        _ if options.project.as_ref() == Some(subject) => {
-            "Invalid account or account/partition combination specified"
-        }
-        _ if is_in(&job.features) => "Invalid feature specification",
-        _ if is_in(&job.licenses) => "Invalid license specification",
-        _ if is_in(&job.gres) || subject == Resource::GPU => "Invalid generic resource (gres) specification",
-        _ => "",
+fn words_for(subject: &Subject) -> &'static str {
+    match subject {
+        Subject::Dependency => BAD_DEPENDENCY,
+        Subject::Priority => "Invalid --nice value",
+        Subject::UnknownHost => "Invalid node name specified",
+        Subject::UnknownQueue(_) => "Invalid partition name specified",
+        Subject::ClosedQueue(_) => "User's group not permitted to use this partition",
+        Subject::Project(_) => "Invalid account or account/partition combination specified",
+        Subject::Resource { asked_as, .. } => match asked_as {
+            AskedAs::Feature => "Invalid feature specification",
+            AskedAs::License => "Invalid license specification",
+            AskedAs::Generic => "Invalid generic resource (gres) specification",
+            AskedAs::Plain => "",
+        },
+        Subject::Other(_) => "",
     }
 }
 
@@ -170,7 +163,7 @@ pub(crate) fn prepare(
         }
     }
     if let Err(rejection) = submitter.try_complete(&mut spec, &options)? {
-        return Err(refusal(&spec, &rejection.text, words_for(&rejection, &options, &submitter.settings)));
+        return Err(refusal(&spec, &rejection.text, words_for(&rejection.subject)));
     }
     check_feasible(submitter, &spec, narrowed(given))?;
     Ok((spec, options))

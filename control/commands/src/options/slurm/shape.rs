@@ -1,5 +1,6 @@
 //! Turns Slurm's nodes, tasks, CPUs and GPUs into slots and requests.
 
+use plan::admission::AskedAs;
 use plan::config::queues::ParallelEnvironment;
 use plan::config::resources::Resource;
 use plan::request::Parallel;
@@ -59,17 +60,17 @@ impl Shape {
             "exclusive" => o.hard.push(ResourceRequest::new("excl", true)),
             "gres" => {
                 for entry in list(value).iter().filter(|entry| !entry.eq_ignore_ascii_case("none")) {
-                    generic(entry.trim_start_matches("gres/"), true, o);
+                    generic(entry.trim_start_matches("gres/"), AskedAs::Generic, o);
                 }
             }
-            "licenses" => list(value).iter().for_each(|entry| generic(entry, false, o)),
+            "licenses" => list(value).iter().for_each(|entry| generic(entry, AskedAs::License, o)),
             "gpus" | "gpus-per-node" | "gpus-per-task" => {
                 self.gpus = if name == "gpus" { number(amount)? } else { None };
                 self.gpus_per_task = if name == "gpus-per-task" { number(amount)? } else { None };
-                generic(&format!("{}:{value}", Resource::GPU), true, o);
+                generic(&format!("{}:{value}", Resource::GPU), AskedAs::Generic, o);
             }
             "constraint" if !value.contains(['|', '[', '*', '(']) => {
-                o.hard.extend(value.split(['&', ',']).map(|feature| ResourceRequest::new(feature, true)));
+                o.hard.extend(value.split(['&', ',']).map(|feature| flag(feature, AskedAs::Feature)));
             }
             "nodelist" => self.hosts = host_list(&option, value)?,
             "exclude" => self.excluded = host_list(&option, value)?,
@@ -166,11 +167,21 @@ fn parallel(slurm: &Slurm, nodes: Option<u32>, keeps_together: bool) -> Option<P
 }
 
 /// `NAME[:TYPE][:COUNT]`. A type becomes a request for the boolean resource of that name.
-fn generic(entry: &str, per_host: bool, o: &mut Options) {
+fn generic(entry: &str, asked_as: AskedAs, o: &mut Options) {
     let mut parts: Vec<&str> = entry.split(':').collect();
     let is_count =
         |part: &str| part.trim_end_matches(['K', 'M', 'G', 'T']).bytes().all(|byte| byte.is_ascii_digit());
     let amount = if parts.len() > 1 { parts.pop_if(|last| is_count(last)) } else { None };
-    o.hard.push(ResourceRequest { per_host, ..ResourceRequest::new(parts[0], amount.unwrap_or("1")) });
-    o.hard.extend(parts[1..].iter().map(|kind| ResourceRequest::new(kind, true)));
+    let per_host = asked_as == AskedAs::Generic;
+    o.hard.push(ResourceRequest {
+        per_host,
+        asked_as,
+        ..ResourceRequest::new(parts[0], amount.unwrap_or("1"))
+    });
+    o.hard.extend(parts[1..].iter().map(|kind| flag(kind, asked_as)));
+}
+
+/// The request for a boolean resource.
+fn flag(name: &str, asked_as: AskedAs) -> ResourceRequest {
+    ResourceRequest { asked_as, ..ResourceRequest::new(name, true) }
 }
