@@ -4,6 +4,7 @@ mod apply;
 mod index;
 mod overflow;
 mod plan;
+mod special_links;
 mod state;
 mod version;
 
@@ -20,6 +21,7 @@ use rustix::io::Errno;
 pub(crate) use index::Index;
 pub(crate) use overflow::Overflow;
 pub(crate) use plan::{PlanWriter, Step, read_plan, staged_place};
+pub(crate) use special_links::SpecialLinks;
 pub(crate) use state::{Position, Series, State};
 pub use version::Version;
 
@@ -32,12 +34,15 @@ pub(crate) const CURRENT: &str = "current";
 pub(crate) const VERSIONS: &str = "versions";
 /// In a version, the entries that the next run replaced or removed. In [`INCOMING`], the staged files.
 pub(crate) const FILES: &str = "files";
+/// In [`INCOMING`], the pass's copies of entries with several links, named by the inode numbers of their sources.
+pub(crate) const LINKS: &str = "links";
 /// The work of a run that has not finished.
 const INCOMING: &str = "incoming";
 /// Marks a version that a later pass of the same run has completed. It serves only to reconstruct older versions.
 const PARTIAL: &str = "partial";
-/// Names the last version whose run has listed its mount points in [`State::retry`]. Releases up to 0.3.0 list none, and
-/// ignore this file. A new format of the state would keep them from restoring the backup.
+/// Names the last version whose run has listed its mount points in [`State::retry`], and has kept the [`SpecialLinks`].
+/// Releases up to 0.3.0 do neither, and ignore this file. A new format of the state would keep them from restoring the
+/// backup.
 const MOUNTS_LISTED: &str = "mounts-listed";
 
 /// A backup directory that this process has locked.
@@ -81,10 +86,10 @@ impl Repository {
         self.state.store(&self.root)
     }
 
-    /// Whether the state lists the mount points that the newest version's run has met.
-    pub fn lists_mounts(&self) -> Result<bool> {
+    /// Whether a release up to 0.3.0 has made the newest version.
+    pub fn is_of_older_release(&self) -> Result<bool> {
         let listed = self.root.read(MOUNTS_LISTED).with_context(|| format!("cannot read {MOUNTS_LISTED}"))?;
-        Ok(listed == self.state.newest.map(|version| version.to_string().into_bytes()))
+        Ok(listed != self.state.newest.map(|version| version.to_string().into_bytes()))
     }
 
     /// Discards the work of an uncommitted run, and returns an empty directory for the next one.
@@ -122,6 +127,7 @@ impl Repository {
         let Some(next) = State::load(&incoming)? else { return Ok(()) };
         apply::plan(&self.root, &incoming, self.state.newest, &next.overflow, monitor)?;
         index::install(&self.root, &incoming, monitor)?;
+        SpecialLinks::open(&self.root)?.install(&incoming)?;
         if incoming.child(MOUNTS_LISTED)?.is_some() {
             incoming.rename(MOUNTS_LISTED, &self.root, MOUNTS_LISTED)?;
         }
@@ -152,6 +158,9 @@ impl Repository {
             monitor.checkpoint()?;
             self.root.remove(INCOMING)?;
             removed += u64::from(!is_partial);
+        }
+        if removed > 0 {
+            SpecialLinks::open(&self.root)?.prune()?;
         }
         Ok(removed)
     }

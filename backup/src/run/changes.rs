@@ -35,7 +35,7 @@ pub enum ScanReason {
     JournalIncomplete,
     /// The previous run read no snapshot, had too many failures to list, or its snapshot was deleted.
     NoSnapshot,
-    /// The previous run did not list its mount points, so `current/` can lack the entries that they hid.
+    /// The previous run did not list its mount points, and did not identify its copies of special files.
     OlderRelease,
 }
 
@@ -95,7 +95,7 @@ pub(super) fn since(
         (_, None) => return Ok(Changes::Unknown(ScanReason::NoPosition)),
         (Some((journal, end)), Some(start)) => (journal, start, end),
     };
-    if !repository.lists_mounts()? {
+    if repository.is_of_older_release()? {
         return Ok(Changes::Unknown(ScanReason::OlderRelease));
     }
     if start.source_inode != end.source_inode {

@@ -209,22 +209,10 @@ impl<'a> Comparison<'a> {
             Ok(is_equal) => is_equal,
             Err(error) => return Ok(Err(error)),
         };
-        if is_equal && source.meta.is_file() {
+        if is_equal {
             return Ok(Ok(()));
         }
-        let mut known = self.index.paths(inode)?;
-        let shared = match self.shared_copy(source, &known) {
-            Ok(shared) => shared,
-            Err(error) => return Ok(Err(error)),
-        };
-        // An equal entry without a stamp can still be a copy of another inode, or a second copy of this one.
-        let is_apart = shared.zip(old).is_some_and(|((_, copy), old)| copy != old.meta.ino());
-        if is_equal && !is_apart && known.iter().any(|known| known == path) {
-            return Ok(Ok(()));
-        }
-        if let Some((position, _)) = shared {
-            known.swap(0, position);
-        }
+        let known = self.index.paths(inode)?;
         let staged = match self.staging.stage(source, path, self.current, &known, disk) {
             Ok(staged) => staged,
             Err(error) => return Ok(Err(error)),
@@ -240,26 +228,6 @@ impl<'a> Comparison<'a> {
         self.remove(path, old)?;
         self.overflow.set(path, staged.overflow);
         self.plan.push(&Step::Add { path: path.into(), staged: staged.number }).map(Ok)
-    }
-
-    /// The copy that all links of a symbolic link or special file must share: its position in `known`, and its inode.
-    ///
-    /// An inode that gets a link during a pass can get two copies. No stamp outdates one of them, so every link takes the
-    /// first (`a_link_that_is_made_during_a_run_joins_the_others`). A path that the inode has left can hold an equal copy
-    /// of another inode, and does not count (`equal_special_files_keep_their_own_links`).
-    fn shared_copy(&self, source: &Node, known: &[PathBuf]) -> Result<Option<(usize, u64)>> {
-        if source.meta.is_file() || source.meta.nlink() < 2 {
-            return Ok(None);
-        }
-        for (position, path) in known.iter().enumerate() {
-            if let Some(copy) = self.current.root.find(path)?
-                && self.current.is_copy_of(source, path, &copy)?
-                && !source::has_left(source::find(self.source, path), source)
-            {
-                return Ok(Some((position, copy.meta.ino())));
-            }
-        }
-        Ok(None)
     }
 
     fn remove(&mut self, path: &Path, old: Option<&Node>) -> Result<()> {

@@ -20,7 +20,7 @@ pub use changes::ScanReason;
 pub use snapshots::{NoSnapshot, backup_snapshot};
 
 use crate::fs::{Node, split};
-use crate::repository::{CURRENT, Index, Repository, Series, State, Version};
+use crate::repository::{CURRENT, Index, Repository, Series, SpecialLinks, State, Version};
 use crate::{Journal, Monitor};
 use changes::Changes;
 use compare::{Comparison, Outcome};
@@ -94,12 +94,14 @@ pub fn backup(
             Changes::Unknown(reason) => (Selection::Subtree, Index::rebuild(root, &incoming)?, Some(reason)),
         };
     let current = root.get(CURRENT)?;
+    let special_links = &SpecialLinks::open(root)?;
     let (mut outcome, mut passes) = (Outcome::default(), 0);
     let version = loop {
         let mut next = repository.state.clone();
         let version = Version::after(next.newest, options.now)?;
         let overflow = &repository.state.overflow;
-        let newest = Current { root: &current, overflow, compares_flags: options.full, changes: None };
+        let newest =
+            Current { root: &current, overflow, special_links, compares_flags: options.full, changes: None };
         next.overflow =
             Comparison::new((&source, newest), &incoming, index, &mut outcome, monitor)?.run(&selection)?;
         next.cluster = cluster.clone().or(next.cluster);

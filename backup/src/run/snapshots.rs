@@ -24,7 +24,7 @@ use super::{BackupOptions, BackupReport, ScanReason, begin, finish};
 use crate::Monitor;
 use crate::fs::Node;
 use crate::mirror::take_between_runs;
-use crate::repository::{CURRENT, Index, Repository, Series, Version};
+use crate::repository::{CURRENT, Index, Repository, Series, SpecialLinks, Version};
 use crate::volume::{self, Changes, Snapshot, Volume, random_digits, unique_name};
 
 /// The context of an error that kept a run from taking its snapshot. The run has added no version.
@@ -63,6 +63,7 @@ pub fn backup_snapshot(
         _ if state.newest.is_none() => Err(ScanReason::FirstBackup),
         _ if options.full => Err(ScanReason::Requested),
         None => Err(ScanReason::NoSnapshot),
+        Some(_) if repository.is_of_older_release()? => Err(ScanReason::OlderRelease),
         Some(_) if series.source_inode != source.meta.ino() => Err(ScanReason::SourceReplaced),
         Some(previous) => Ok(Changes::between(volume, previous, &snapshot)?),
     };
@@ -80,8 +81,14 @@ pub fn backup_snapshot(
     let (mut next, mut outcome) = (state.clone(), Outcome::default());
     let version = Version::after(next.newest, options.now)?;
     let (current, overflow) = (root.get(CURRENT)?, &state.overflow);
-    let compared =
-        Current { root: &current, overflow, compares_flags: options.full, changes: changes.as_ref().ok() };
+    let special_links = &SpecialLinks::open(root)?;
+    let compared = Current {
+        root: &current,
+        overflow,
+        special_links,
+        compares_flags: options.full,
+        changes: changes.as_ref().ok(),
+    };
     next.overflow =
         Comparison::new((&source, compared), &incoming, index, &mut outcome, monitor)?.run(&selection)?;
     let newest = outcome.lists_all_failures().then(|| snapshot.name.clone());

@@ -15,10 +15,8 @@ use super::disks::Disk;
 use super::snapshots::Delta;
 use super::stamp::{Current, has_same_data, is_still_copy, snapshot_stamp, stamp};
 use crate::fs::{Attributes, Node, STAMP_XATTR, Syncer, copy_content, copy_file, create_file, fill, patch};
-use crate::repository::{FILES, staged_place};
+use crate::repository::{FILES, LINKS, staged_place};
 
-/// Holds this pass's copies of files with several links, named by the inode numbers of their sources.
-const LINKS: &str = "links";
 const PROBE: &str = "probe";
 
 pub(super) struct Staging {

@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use rustix::io::Errno;
 
 use crate::fs::{Attributes, Flags, Node, STAMP_XATTR};
-use crate::repository::Overflow;
+use crate::repository::{Overflow, SpecialLinks};
 use crate::volume::Changes;
 
 const MAX_STAMP_BYTES: usize = 128;
@@ -62,6 +62,7 @@ pub(super) fn is_of_other_inode(source: &Node, copy: &Node) -> Result<bool> {
 pub(super) struct Current<'a> {
     pub root: &'a Node,
     pub overflow: &'a Overflow,
+    pub special_links: &'a SpecialLinks,
     /// Whether a matching stamp is not enough. 0.2.0 stamped its copies without keeping their flags.
     pub compares_flags: bool,
     /// The changes since the snapshot that it was copied from, if the source is a later snapshot.
@@ -81,6 +82,7 @@ impl Current<'_> {
                     || Flags::of_source(source)? == self.overflow.attributes(path, copy)?.flags));
         }
         Ok(source.meta.rdev() == copy.meta.rdev()
+            && self.special_links.allow(source, copy)?
             && (!source.meta.is_symlink() || source.link_target()? == copy.link_target()?)
             && Attributes::of_source(source)? == self.overflow.attributes(path, copy)?)
     }

@@ -93,6 +93,33 @@ fn equal_special_files_keep_their_own_links() -> Result<()> {
 }
 
 #[test]
+fn equal_special_files_that_are_renamed_stay_apart() -> Result<()> {
+    let mut fixture = Fixture::new()?;
+    let time = rustix::fs::Timespec { tv_sec: 7, tv_nsec: 0 };
+    let times = rustix::fs::Timestamps { last_access: time, last_modification: time };
+    for name in ["a", "other"] {
+        fixture.journal.fifo(&fixture.path(name))?;
+        rustix::fs::utimensat(rustix::fs::CWD, fixture.path(name), &times, rustix::fs::AtFlags::empty())?;
+    }
+    for (existing, link) in [("a", "b"), ("a", "c"), ("other", "other-link")] {
+        fixture.journal.link(&fixture.path(existing), &fixture.path(link))?;
+    }
+    assert_eq!(fixture.backup()?.copied, 2);
+    // The index then lists `a` for both inodes, and its copy is that of the wrong one.
+    for name in ["other", "b"] {
+        fixture.journal.rename(&fixture.path(name), &fixture.path("a"))?;
+        fixture.backup()?;
+    }
+    fixture.verify()?;
+
+    fixture.journal.remove(&fixture.path("other-link"))?;
+    fixture.options.keep = Some(Duration::ZERO);
+    fixture.backup()?;
+    assert_eq!(fs::read_dir(fixture.options.destination.join("special-links"))?.count(), 1);
+    fixture.verify()
+}
+
+#[test]
 fn a_run_scans_when_the_journal_cannot_serve() -> Result<()> {
     let mut fixture = hundred_files()?;
     fixture.journal.write(&fixture.path("0/0"), "new")?;

@@ -374,7 +374,7 @@ fn verify_backup_of_snapshot(node: &Node) -> Result<()> {
     node.expect("ls saved/.snapshots", "backup-20270102T120526Z-b88d7311")?;
 
     node.shell("echo two >saved/g")?;
-    let report = json!({ "scanned": false, "copied": 1, "failed": 0 });
+    let report = json!({ "scanned": true, "copied": 1, "failed": 0 });
     node.expect_json(&format!("backup /mnt/brickyard/saved {backup} --data /srv/brickyard"), &report)?;
     node.expect(&restore(""), "f:one\ng:two")?;
     node.expect(&restore("--at 2027-01-02T12:05:26Z"), "f:one")
