@@ -32,6 +32,8 @@ pub(super) struct Outcome {
     pub bytes: u64,
     pub read_bytes: u64,
     pub failed: u64,
+    /// The newest change time of an examined entry, in seconds since 1970.
+    pub newest_change_s: i64,
     retry: BTreeSet<PathBuf>,
     /// The mount points. No event announces that a mount has ended.
     mounts: BTreeSet<PathBuf>,
@@ -182,6 +184,7 @@ impl<'a> Comparison<'a> {
                 Ok(Found::Nothing) => return self.remove(path, old.as_ref()),
                 Err(error) => return self.report(path, error.into()),
             };
+            self.outcome.newest_change_s = self.outcome.newest_change_s.max(source.meta.ctime());
             let attempt = if path.iter().count() > MAX_DEPTH {
                 Err(anyhow!("the path has more than {MAX_DEPTH} components"))
             } else if source.meta.is_dir() {

@@ -3,6 +3,7 @@
 mod changes;
 mod compare;
 mod disks;
+mod expiry;
 mod listings;
 mod moves;
 mod selection;
@@ -125,7 +126,7 @@ pub fn backup(
         incoming = repository.begin_next_pass(monitor)?;
         index = Index::update(&repository.root, &incoming)?;
     };
-    finish(options, &repository, (version, scan), outcome, monitor)
+    finish(options, &repository, cluster.as_deref(), (version, scan), outcome, monitor)
 }
 
 /// Opens the backup of the directory with the real path `source`. Also returns the empty directory for the first pass.
@@ -144,15 +145,23 @@ fn begin(
     Ok((repository, incoming))
 }
 
-/// Removes the expired versions after the last pass.
+/// Removes the expired versions after the last pass. A caller that knows the `cluster` has compared the clocks.
 fn finish(
     options: &BackupOptions,
     repository: &Repository,
+    cluster: Option<&str>,
     (version, scan): (Version, Option<ScanReason>),
     outcome: Outcome,
     monitor: &mut dyn Monitor,
 ) -> Result<BackupReport> {
-    let expired = options.keep.map_or(Ok(0), |keep| repository.expire(options.now, keep, monitor))?;
+    let mut expired = 0;
+    if let Some(keep) = options.keep {
+        let now = match cluster {
+            Some(_) => options.now,
+            None => expiry::confirmed_now(options, outcome.newest_change_s)?,
+        };
+        expired = repository.expire(now, keep, monitor)?;
+    }
     let Outcome { examined, copied, bytes, read_bytes, failed, .. } = outcome;
     Ok(BackupReport {
         version,

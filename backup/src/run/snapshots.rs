@@ -93,13 +93,14 @@ pub fn backup_snapshot(
         Comparison::new((&source, compared), &incoming, index, &mut outcome, monitor)?.run(&selection)?;
     let newest = outcome.lists_all_failures().then(|| snapshot.name.clone());
     let series = Series { newest, source_inode: source.meta.ino(), ..series };
-    (next.cluster, next.newest, next.position) = (cluster.or(next.cluster), Some(version), None);
+    (next.cluster, next.newest, next.position) = (cluster.clone().or(next.cluster), Some(version), None);
     next.retry = outcome.unfinished();
     next.snapshots = Some(series.clone());
     repository.commit(&incoming, &next, monitor)?;
 
     keep_only(volume, &series.tag, series.newest.as_deref())?;
-    let report = finish(options, &repository, (version, changes.err()), outcome, monitor)?;
+    let report =
+        finish(options, &repository, cluster.as_deref(), (version, changes.err()), outcome, monitor)?;
     Ok(BackupReport { snapshot: Some(snapshot.name.clone()), unfinished_mirror, ..report })
 }
 

@@ -207,6 +207,28 @@ fn as_ordinary_user(test: fn() -> Result<()>) -> Result<()> {
 }
 
 #[test]
+fn a_clock_that_is_ahead_removes_no_recent_version() -> Result<()> {
+    as_ordinary_user(|| {
+        // The run can create no file in the second source.
+        for mode in [0o755, 0o555] {
+            let mut fixture = Fixture::new()?;
+            fixture.journal.chmod(&fixture.options.source, mode)?;
+            let today_s = jiff::Timestamp::now().as_second();
+            let mut expired_at = |days: i64, keep: Option<Duration>| -> Result<u64> {
+                fixture.options.now = jiff::Timestamp::from_second(today_s + days * DAY)?;
+                fixture.options.keep = keep;
+                Ok(backup(&fixture.options, None, &mut hook(|| Ok(())))?.expired)
+            };
+            for days in [-200, -100, -2, -1] {
+                expired_at(days, None)?;
+            }
+            assert_eq!(expired_at(400, Some(Duration::from_secs(90 * DAY as u64)))?, 1, "{mode:o}");
+        }
+        Ok(())
+    })
+}
+
+#[test]
 fn an_unreadable_file_is_reported_and_tried_again() -> Result<()> {
     as_ordinary_user(|| {
         let mut fixture = hundred_files()?;
