@@ -24,6 +24,7 @@
 
 mod counterparts;
 mod failures;
+mod foreign;
 mod holds;
 mod root;
 mod start;
@@ -232,7 +233,7 @@ impl Run<'_> {
             common_copy.map(|copy| Changes::between(target.volume, copy, &present)).transpose()?;
         let changed = match &admitted {
             Some(admitted) => first_change(&target.volume.diff(admitted, &present)?),
-            // The changes are those of the unfinished run.
+            // Most changes are those of the unfinished run. `foreign` finds the others.
             None if start.unfinished.is_some() => None,
             None => in_target.as_ref().and_then(|changes| first_change(&changes.diff)),
         };
@@ -272,6 +273,11 @@ impl Run<'_> {
             }),
             resumed: done.as_ref(),
         };
+        if admitted.is_none()
+            && let Some(path) = foreign::first_change(&goal, &volume::open(target.volume, &present)?)?
+        {
+            self.overwrite(path)?;
+        }
         let mut failures = update::run(&goal, workspace, &name, &mut self.report.work, monitor)?;
 
         let copy = target.take(&sent.name, Role::Scratch)?;

@@ -1,12 +1,14 @@
 //! Compares a copy with its snapshot.
 //!
-//! 1. After each run, [`changes`] finds what another process has done to the target meanwhile, unless that has left the
-//!    size, the mode, the owner and the modification time right (`changes_during_a_run_are_found_and_repaired`).
+//! 1. After each run, [`changes`] finds what another process has done to the target meanwhile
+//!    (`changes_during_a_run_are_found_and_repaired`). That includes a write to an old file whose modification time the run
+//!    has set afterwards (`a_write_to_a_file_that_the_run_updates_is_found`). It reads no new file.
 //! 2. [`everything`] compares names, types, attributes, hard links and bytes, and uses no diff
 //!    (`a_verification_finds_what_no_diff_shows`).
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::{File, Metadata};
+use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 
@@ -36,7 +38,7 @@ pub(super) fn everything(
     Ok(comparison.found)
 }
 
-/// The same for the entries that have changed in the target during a run. It reads no data.
+/// The same for the entries that have changed in the target during a run. It reads only the changed ranges of old files.
 pub(super) fn changes(
     original: &Node,
     copy: &Node,
@@ -124,7 +126,7 @@ impl<'a> Comparison<'a> {
         }
         let scope = if original.meta.is_dir() && copy.meta.is_dir() { scope } else { Scope::Entry };
         let difference = match self.during {
-            Some(_) => Ok((summary(&original.meta) != summary(&copy.meta)).then_some("the copy differs")),
+            Some(during) => self.difference_after_run(during, original, copy),
             None => self.difference(original, copy),
         };
         match difference {
@@ -133,6 +135,26 @@ impl<'a> Comparison<'a> {
             Err(error) => self.report(path, scope, &format!("cannot compare it: {error:#}")),
         }
         Ok(())
+    }
+
+    fn difference_after_run(
+        &mut self,
+        during: &Changes<'_>,
+        original: &Node,
+        copy: &Node,
+    ) -> Result<Option<&'static str>> {
+        if summary(&original.meta) != summary(&copy.meta) {
+            return Ok(Some("the copy differs"));
+        }
+        let inode = during.volume.inode(&copy.meta);
+        if !during.diff.changed.contains_key(&inode) {
+            return Ok(None);
+        }
+        if Attributes::of_source(original)? != Attributes::of_source(copy)? {
+            return Ok(Some("the attributes differ"));
+        }
+        let Some(ranges) = during.ranges(inode)? else { return Ok(None) };
+        Ok((!self.has_same_bytes(original, copy, ranges)?).then_some("the contents differ"))
     }
 
     fn difference(&mut self, original: &Node, copy: &Node) -> Result<Option<&'static str>> {
@@ -154,20 +176,35 @@ impl<'a> Comparison<'a> {
             Some("the symbolic links differ")
         } else if ours.is_file() && ours.len() != theirs.len() {
             Some("the sizes differ")
-        } else if ours.is_file()
-            && !self.has_same_bytes([original.open_for_reading()?, copy.open_for_reading()?], ours.len())?
-        {
+        } else if ours.is_file() && !self.has_same_bytes(original, copy, std::iter::once(0..ours.len()))? {
             Some("the contents differ")
         } else {
             None
         })
     }
 
+    /// Compares some ranges of two regular files of the same size.
+    fn has_same_bytes(
+        &mut self,
+        original: &Node,
+        copy: &Node,
+        ranges: impl IntoIterator<Item = Range<u64>>,
+    ) -> Result<bool> {
+        let one = original.open_for_reading()?;
+        let other = copy.open_for_reading()?;
+        for range in ranges {
+            if !self.has_same_range(&one, &other, range.start..range.end.min(copy.meta.len()))? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// It skips the holes that both files have.
-    fn has_same_bytes(&mut self, [one, other]: [File; 2], size: u64) -> Result<bool> {
-        let mut offset = 0;
+    fn has_same_range(&mut self, one: &File, other: &File, range: Range<u64>) -> Result<bool> {
+        let mut offset = range.start;
         loop {
-            let data = [next_data(&one, offset..size)?, next_data(&other, offset..size)?];
+            let data = [next_data(one, offset..range.end)?, next_data(other, offset..range.end)?];
             let Some(data) = data.into_iter().flatten().min_by_key(|data| data.start) else {
                 return Ok(true);
             };
@@ -196,7 +233,7 @@ impl<'a> Comparison<'a> {
 }
 
 /// What one `stat` says about an inode, as far as a copy has it too.
-fn summary(meta: &Metadata) -> impl PartialEq {
+pub(super) fn summary(meta: &Metadata) -> impl PartialEq {
     let size = if meta.is_dir() { 0 } else { meta.len() };
     (meta.mode(), meta.uid(), meta.gid(), meta.mtime(), meta.mtime_nsec(), size)
 }

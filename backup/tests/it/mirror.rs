@@ -255,13 +255,15 @@ fn a_mirror_equals_its_source_after_any_interruption() -> Result<()> {
         let pair = Pair::new(fuse)?;
         pair.source.sh(FILL)?;
         let first = pair.interrupt(steps)?;
-        pair.run()?;
+        assert_eq!(pair.run()?.overwritten, None);
         pair.source.sh(CHANGE)?;
         let second = pair.interrupt(steps)?;
         pair.ensure_a_mixed_target_is_marked()?;
         pair.source.sh(CHANGE_AGAIN)?;
         pair.interrupt(steps / 2 + 8)?;
-        pair.run().map(|_| first || second)
+        pair.run()?;
+        assert!(pair.target.volume.snapshots()?.iter().all(|kept| !kept.name.ends_with("-discarded")));
+        Ok(first || second)
     })
 }
 
@@ -501,12 +503,53 @@ fn hard_links_stay_joined_around_a_failed_entry() -> Result<()> {
 }
 
 #[test]
-fn a_verification_finds_what_no_diff_shows() -> Result<()> {
+fn a_write_to_a_file_that_the_run_updates_is_found() -> Result<()> {
     let fuse = Fuse::default();
-    let pair = Pair::diverged(&fuse)?;
+    let mut pair = Pair::diverged(&fuse)?;
+    pair.options.verify = false;
     // The run gives this file its time afterwards.
     let failures = pair.run_beside("echo 0 | dd of=one/deep/large conv=notrunc status=none")?;
-    assert_eq!(failures, ["deep/large: the contents differ"]);
+    assert_eq!(
+        failures,
+        ["deep/large: another process has changed the target during the run: the contents differ"]
+    );
+    pair.options.verify = true;
+    pair.run().map(drop)
+}
+
+#[test]
+fn changes_after_an_interruption_are_reported() -> Result<()> {
+    for (change, path) in [("echo mine > quiet/file", "quiet/file"), ("echo mine > quiet/new", "quiet/new")] {
+        let fuse = Fuse::default();
+        let pair = Pair::new(&fuse)?;
+        pair.source.sh(&format!("{FILL}; mkdir quiet; echo original > quiet/file"))?;
+        pair.run()?;
+        pair.source.sh(CHANGE)?;
+        pair.leave_unfinished()?;
+        pair.target.sh(change)?;
+        let Report { overwritten, discarded, .. } = pair.run()?;
+        assert_eq!((overwritten, discarded.len()), (Some(path.into()), 1));
+        let kept = pair.target.volume.path(&pair.target.snapshot(&discarded[0])?)?;
+        assert_eq!(fs::read(kept.join(path))?, b"mine\n");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_verification_finds_what_no_diff_shows() -> Result<()> {
+    let fuse = Fuse::default();
+    let pair = Pair::new(&fuse)?;
+    pair.source.sh("echo new | tee file other")?;
+    let copy = pair.target.volume.root().join("file");
+    // The run gives this new file its time afterwards.
+    let mut monitor = hook(|| {
+        if fs::read(&copy).is_ok_and(|content| content == b"new\n") {
+            fs::write(&copy, "bad\n")?;
+        }
+        Ok(())
+    });
+    mirror::run(&pair.options, &pair.source.volume, &pair.target.volume, &mut monitor)?;
+    assert_eq!(monitor.failures, ["file: the contents differ"]);
     assert_eq!(pair.run()?.work.files, 1);
     let full = pair.try_run(&Options { full: true, ..pair.options.clone() })?;
     assert!(full.work.files > 1 && full.differences == Some(0));
