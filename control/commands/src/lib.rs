@@ -15,7 +15,6 @@
 //! 3. The result for each job is one line on standard output, even if the job does not exist or belongs to another user.
 //!    The command still handles the other jobs (`answers_about_single_jobs_are_grid_engines`).
 
-mod accounting;
 pub mod drmaa;
 mod exported;
 mod feasible;

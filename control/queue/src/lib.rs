@@ -18,12 +18,13 @@
 //! | `config/*.toml` | [`editor`] | `qconf`, `brickyard node`, `brickyard user` |
 //!
 //! [`recover`] rebuilds the queue from snapshot and journal. [`view`] adds the hosts and the incoming files, and [`rows`]
-//! makes the lines of `qstat`.
+//! makes the lines of `qstat`. [`accounting`] finds the lines of jobs that are over, and [`outcomes`] says how they ended.
 //!
 //! 1. A reader needs no master. The view includes the user's submissions and commands that no master has taken yet.
 //! 2. Each file that programs exchange is sealed ([`files::sealed`]), with two exceptions: the journal has a checksum on
 //!    each line, and the accounting is plain text.
 
+pub mod accounting;
 pub mod claims;
 pub mod editor;
 pub mod grant;
@@ -38,6 +39,7 @@ pub mod local_time;
 pub mod mailbox;
 pub mod masters;
 pub mod message;
+pub mod outcomes;
 pub mod paths;
 pub mod recover;
 pub mod reports;

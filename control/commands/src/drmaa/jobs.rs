@@ -13,13 +13,14 @@ use plan::ids::plain_number;
 use plan::record::{BAD_ENDS_MAX, failed};
 use plan::slurm::State;
 use plan::{Finished, Job, JobId, NewJob, Queue, TaskEnd, TaskId, Verdict};
+use queue::accounting;
 use queue::claims;
 use queue::paths::QueuePaths;
 use queue::recover::Follower;
 use rustix::event::{PollFd, PollFlags, Timespec};
 
 use super::protocol::{Code, Error};
-use crate::{accounting, find, view};
+use crate::{find, view};
 
 /// The constants `DRMAA_PS_*`. The first two get the bits of a hold or a suspension.
 const QUEUED: u8 = 0x10;

@@ -14,12 +14,12 @@ use std::path::{Path, PathBuf};
 use files::layout::Layout;
 use plan::JobId;
 use plan::accounting::{FIELDS, FROM_ZERO};
+use queue::accounting::{JobSearch, LINE_MAX};
 use queue::paths::QueuePaths;
 use queue::recover::{self, Recovered};
 use queue::{ledger, local_time};
 
 use crate::Failure;
-use crate::accounting::{JobSearch, LINE_MAX};
 
 /// How many lines at the end of a file are recognised in a later file that is no copy of it.
 const REMEMBERED_MAX: usize = 1_000;

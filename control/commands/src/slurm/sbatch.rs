@@ -11,6 +11,7 @@ use std::process::ExitCode;
 use files::layout::Layout;
 use plan::JobId;
 use plan::slurm::{CLUSTER, State};
+use queue::accounting;
 use queue::limits::SUBMISSION_MAX;
 
 use super::{USAGE_ERROR, VERSION, submit};
@@ -18,7 +19,7 @@ use crate::options::getopt::{self, Given, Known, Takes};
 use crate::options::slurm::OPTIONS;
 use crate::options::text;
 use crate::submit::Submitter;
-use crate::{Failure, accounting, qsub, text_args, wait, warn, warnings};
+use crate::{Failure, qsub, text_args, wait, warn, warnings};
 
 const HELP: &str = "\
 usage: sbatch [options] [script [arguments]]

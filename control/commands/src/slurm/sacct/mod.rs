@@ -15,12 +15,12 @@ use files::clock::now_ms;
 use files::host_list;
 use files::names::HostNames;
 use plan::slurm::QOS;
+use queue::accounting::Wanted;
 
 use super::listing::forms::Units;
 use super::listing::jobs::{JobRow, Listing, Selection};
 use super::listing::table::{fit, width};
 use super::listing::{Arguments, entries, owner_names, passes};
-use crate::accounting::Wanted;
 use crate::options::getopt::{Known, Takes};
 use crate::{Failure, Output, find, view};
 use fields::{Field, Line, STEP};

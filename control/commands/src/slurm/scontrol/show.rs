@@ -8,10 +8,10 @@ use files::clock::now_ms;
 use files::host_list;
 use plan::config::ARRAY_TASKS_MAX;
 use plan::slurm::{CLUSTER, KILL_WAIT_S, MIN_JOB_AGE_S, QOS};
+use queue::accounting::Wanted;
 use queue::masters;
 use queue::view::View;
 
-use crate::accounting::Wanted;
 use crate::slurm::VERSION;
 use crate::slurm::listing::forms::{Units, long_duration, moment, or_null};
 use crate::slurm::listing::jobs::{JobRow, Listing, Selection};

@@ -10,12 +10,12 @@ use files::clock::now_ms;
 use files::host_list;
 use files::names::HostNames;
 use plan::slurm::{MIN_JOB_AGE_S, QOS};
+use queue::accounting::Wanted;
 
 use super::listing::forms::Units;
 use super::listing::jobs::{JobRow, Listing, Selection, state_codes};
 use super::listing::table::{self, Table};
 use super::listing::{Arguments, entries, owner_names, passes};
-use crate::accounting::Wanted;
 use crate::options::getopt::{Known, Takes};
 use crate::{Failure, Output, find, view, warn};
 

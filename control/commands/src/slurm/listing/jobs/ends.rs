@@ -10,10 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use plan::accounting::Entry;
 use plan::{JobId, Ranges};
+use queue::accounting::{self, Wanted};
 
 use super::{JobRow, Listing, tasks_left};
 use crate::Failure;
-use crate::accounting::{self, Wanted};
 
 /// An entry that has a row.
 #[derive(Debug)]

@@ -25,12 +25,12 @@ use plan::config::resources::{LIMIT_MEMORY, Resource};
 use plan::planner::{self, Groups};
 use plan::slurm::{SlurmJob, State};
 use plan::{Job, NewJob, Ranges, Request, Run, TaskId, Verdict};
+use queue::accounting::Wanted;
 use queue::view::{Hosts, View};
 
 use super::forms::Units;
 use super::nodes::{is_down, time_limit_s};
 use crate::Failure;
-use crate::accounting::Wanted;
 use ends::Ends;
 
 pub(crate) use row::JobRow;

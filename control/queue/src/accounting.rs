@@ -14,13 +14,12 @@ use std::ops::ControlFlow;
 use std::path::Path;
 
 use files::layout::Layout;
-use files::{At, disk};
+use files::{At, Result, disk};
 use plan::accounting::Entry;
 use plan::{JobId, Queue};
-use queue::paths::QueuePaths;
-use queue::{ledger, recover};
 
-use crate::Failure;
+use crate::paths::QueuePaths;
+use crate::{ledger, recover};
 
 /// A host that was partitioned reports fewer old ends at once.
 const OLD_LINES_MAX: usize = 1_000;
@@ -28,15 +27,17 @@ const OLD_LINES_MAX: usize = 1_000;
 const CLOCK_MARGIN_S: i64 = 600;
 const BLOCK: u64 = 256 << 10;
 /// No line is this long, so a file with one is no accounting file.
-pub(crate) const LINE_MAX: u64 = 16 << 20;
+pub const LINE_MAX: u64 = 16 << 20;
 const COMPRESSED: [&str; 4] = ["gz", "xz", "zst", "bz2"];
 
 /// The lines that a caller wants. An empty set selects all.
 #[derive(Debug, Default)]
-pub(crate) struct Wanted {
+pub struct Wanted {
     /// The earliest end.
     pub since_s: i64,
+    /// The jobs.
     pub jobs: BTreeSet<JobId>,
+    /// The names of the owners.
     pub owners: BTreeSet<String>,
 }
 
@@ -70,10 +71,7 @@ fn head(line: &str) -> Option<(&str, JobId, i64, i64)> {
 }
 
 /// Gives the lines of a file to `take`, the last one first. That one may lack its newline. A missing file has none.
-fn read_backwards(
-    path: &Path,
-    mut take: impl FnMut(&str) -> ControlFlow<()>,
-) -> files::Result<ControlFlow<()>> {
+fn read_backwards(path: &Path, mut take: impl FnMut(&str) -> ControlFlow<()>) -> Result<ControlFlow<()>> {
     let Some(mut file) = disk::optional(File::open(path).at("open", path))? else {
         return Ok(ControlFlow::Continue(()));
     };
@@ -100,12 +98,12 @@ fn read_backwards(
 
 /// Gives the wanted lines to `found`, the newest first and each with its job. `recent` has the lines of the journal's
 /// tail, which a file may lack so far. Rotated files count unless they are compressed or closed to this user.
-pub(crate) fn search(
+pub fn search(
     layout: &Layout,
     recent: &[String],
     wanted: &Wanted,
     mut found: impl FnMut(JobId, &str),
-) -> Result<(), Failure> {
+) -> Result<()> {
     let Wanted { since_s, jobs, owners } = wanted;
     let mut horizon = Horizon::at(*since_s);
     let mut examine = |line: &str| {
@@ -135,7 +133,7 @@ pub(crate) fn search(
             }
             match read_backwards(&path, &mut take) {
                 Ok(ControlFlow::Break(())) => break,
-                Err(error) if !error.is_denied() => return Err(error.into()),
+                Err(error) if !error.is_denied() => return Err(error),
                 _ => {}
             }
         }
@@ -144,7 +142,7 @@ pub(crate) fn search(
 }
 
 /// All entries of some jobs, the oldest first.
-pub(crate) fn entries_of(layout: &Layout, jobs: &BTreeSet<JobId>) -> Result<Vec<Entry>, Failure> {
+pub fn entries_of(layout: &Layout, jobs: &BTreeSet<JobId>) -> Result<Vec<Entry>> {
     let recent: Vec<String> =
         recover::view(layout)?.ledgers.into_iter().map(|(_, ledger)| ledger.line).collect();
     let wanted = Wanted { jobs: jobs.clone(), ..Wanted::default() };
@@ -158,13 +156,14 @@ pub(crate) fn entries_of(layout: &Layout, jobs: &BTreeSet<JobId>) -> Result<Vec<
 ///
 /// It stops before the job's own submission, which the queue or the job's last line shows. So it finds a job wherever
 /// that is, even in lines from another scheduler, whose numbers are not in the order of time.
-pub(crate) struct JobSearch {
+pub struct JobSearch {
     job: JobId,
     /// `None` until the submission is known.
     horizon: Option<Horizon>,
 }
 
 impl JobSearch {
+    /// Begins a search. The queue may know when the job was submitted.
     pub fn new(queue: &Queue, job: JobId) -> JobSearch {
         let finished = || queue.finished.iter().map(|finished| &finished.new).find(|new| new.id == job);
         let known = queue.jobs.get(&job).map(|live| &live.new).or_else(finished);
@@ -172,7 +171,7 @@ impl JobSearch {
     }
 
     /// The job's lines in the next file that `wants` accepts, the oldest first.
-    pub fn read(&mut self, path: &Path, wants: impl Fn(&str) -> bool) -> Result<Vec<String>, Failure> {
+    pub fn read(&mut self, path: &Path, wants: impl Fn(&str) -> bool) -> Result<Vec<String>> {
         let mut found = Vec::new();
         if self.horizon.as_ref().is_some_and(Horizon::is_reached) {
             return Ok(found);
