@@ -39,6 +39,8 @@ pub struct Wanted {
     pub jobs: BTreeSet<JobId>,
     /// The names of the owners.
     pub owners: BTreeSet<String>,
+    /// The most lines to examine.
+    pub lines_max: Option<usize>,
 }
 
 /// Decides where a search ends.
@@ -104,9 +106,14 @@ pub fn search(
     wanted: &Wanted,
     mut found: impl FnMut(JobId, &str),
 ) -> Result<()> {
-    let Wanted { since_s, jobs, owners } = wanted;
+    let Wanted { since_s, jobs, owners, lines_max } = wanted;
+    let mut examined = 0;
     let mut horizon = Horizon::at(*since_s);
     let mut examine = |line: &str| {
+        if Some(examined) == *lines_max {
+            return ControlFlow::Break(());
+        }
+        examined += 1;
         let Some((owner, job, submitted_s, ended_s)) = head(line) else { return ControlFlow::Continue(()) };
         if jobs.first().is_some_and(|first| job <= *first) {
             horizon.bound_s = horizon.bound_s.max(submitted_s.min(ended_s).saturating_sub(CLOCK_MARGIN_S));
@@ -235,6 +242,7 @@ mod tests {
         assert_eq!(found(Wanted { since_s: 59_990, ..Wanted::default() }), [6_000, 5_999]);
         assert_eq!(found(Wanted { jobs: [JobId(5_000)].into(), ..Wanted::default() }), [5_000]);
         assert_eq!(found(Wanted { jobs: [JobId(7)].into(), ..Wanted::default() }), [7, 7]);
+        assert_eq!(found(Wanted { lines_max: Some(2), ..Wanted::default() }), [7, 6_000]);
         assert!(found(Wanted { owners: ["bob".to_owned()].into(), ..Wanted::default() }).is_empty());
     }
 }

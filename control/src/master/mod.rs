@@ -21,6 +21,7 @@ mod job_snapshots;
 mod mail;
 mod metrics;
 mod offers;
+mod outcomes;
 mod owners;
 mod process;
 mod proofs;
@@ -352,6 +353,9 @@ impl Master {
 
     /// Takes a record into the queue; it is journaled with the round's others.
     fn decide(&mut self, mut record: Record) -> Result<()> {
+        if let Record::Submitted(new) | Record::Altered(new) = &mut record {
+            self.note_forgotten_outcomes(new)?;
+        }
         if let Record::Deleted { job, tasks, force, at_ms, uid, ledger, .. } = &mut record
             && let Some(job) = self.queue.jobs.get(job)
         {

@@ -245,6 +245,7 @@ fn sacct(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
         since_s: window.since_s,
         jobs: jobs.ids().collect(),
         owners: owners(&asked, jobs.count > 0)?,
+        lines_max: None,
     };
     let view = view::load(find::layout()?)?;
     let units = units(&asked)?;
