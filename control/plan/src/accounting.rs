@@ -16,6 +16,10 @@ use crate::record::{Exit, Job, NewJob, Run, Verdict};
 /// How many fields a line has.
 pub const FIELDS: usize = 45;
 
+/// So many runs of a task in a row have different lines, even within one second: each has one more zero in the field `iow`.
+/// The master's recovery and the readers recognise a line by its text (`two_runs_in_one_second_have_different_lines`).
+const DISTINCT_RUNS: usize = 16;
+
 fn clean(text: &str) -> String {
     text.chars().map(|c| if c == ':' || c.is_control() { '_' } else { c }).collect()
 }
@@ -61,7 +65,7 @@ pub fn line(
     let details = Details::of_run(new, run, exit, verdict);
     let is_last = details.as_ref().is_some_and(|details| details.is_final);
     (exit.started_ms.is_some() || exit.lost || is_last)
-        .then(|| fields(settings, new, task, &run.allocation, exit, details))
+        .then(|| fields(settings, new, task, Some(run), exit, details))
 }
 
 /// The line of the tasks of a Slurm job that a deletion is about to end at once. `uid` is `None` for the master.
@@ -76,7 +80,7 @@ pub fn deletion_line(
     let (new, dropped) = (&job.new, job.new.slurm.as_ref().map(|_| job.dropped_by_deletion(tasks, force))?);
     let places = dropped.iter().filter_map(|task| new.tasks().index(*task)).collect();
     let (details, exit) = (Details::of_deletion(new, places, uid), Exit { ended_ms, ..Exit::default() });
-    Some(fields(settings, new, *dropped.first()?, &Allocation::default(), &exit, details))
+    Some(fields(settings, new, *dropped.first()?, None, &exit, details))
 }
 
 /// Times are whole seconds since 1970, memory is in bytes, CPU in seconds. As in Grid Engine, a task that has not begun has
@@ -85,10 +89,13 @@ fn fields(
     settings: &Settings,
     new: &NewJob,
     task: TaskId,
-    allocation: &Allocation,
+    run: Option<&Run>,
     exit: &Exit,
     details: Option<Details>,
 ) -> String {
+    let nowhere = Allocation::default();
+    let allocation = run.map_or(&nowhere, |run| &run.allocation);
+    let earlier_runs = run.map_or(0, |run| run.run.saturating_sub(1)) as usize;
     let started_s =
         exit.started_ms.or(exit.lost.then_some(exit.ended_ms)).map(|started_ms| started_ms / 1000);
     let (first, ended_s) = (allocation.shares.first(), exit.ended_ms / 1000);
@@ -137,8 +144,8 @@ fn fields(
         format!("{:.6}", usage.memory_gib_s),
         format!("{:.6}", usage.io_bytes as f64 / GIB),
         clean(&category(settings, new, exit)),
-        "0.000000".into(), // iow
-        "NONE".into(),     // pe_taskid
+        format!("0.000000{}", "0".repeat(earlier_runs % DISTINCT_RUNS)), // iow
+        "NONE".into(),                                                   // pe_taskid
         format!("{:.6}", usage.peak_bytes as f64),
         "0".into(), // ar_number
         "0".into(), // ar_submission_time
@@ -155,6 +162,21 @@ mod tests {
     use super::*;
     use crate::Usage;
     use crate::planner::testing::{Bench, new_job};
+
+    #[test]
+    fn two_runs_in_one_second_have_different_lines() {
+        let mut bench = Bench::with_hosts(&[], &[("node1", 1)]);
+        bench.submit(new_job(1, None));
+        let key = bench.dispatch()[0];
+        let (job, first) = bench.queue.live(key).unwrap();
+        let mut second = first.clone();
+        second.run += 1;
+        let exit = Exit { started_ms: Some(1_000), ended_ms: 1_000, ..Exit::default() };
+        let lines = [first, &second]
+            .map(|run| line(&bench.settings, &job.new, (key.task, run), &exit, &Verdict::Requeued).unwrap());
+        assert_ne!(lines[0], lines[1]);
+        assert_eq!(lines.map(|line| line.split(':').nth(40).unwrap().parse::<f64>().unwrap()), [0.0; 2]);
+    }
 
     #[test]
     fn the_line_is_grid_engines_and_hostile_names_add_no_field() {
