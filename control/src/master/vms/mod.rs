@@ -8,8 +8,10 @@
 //! | `requests` | what users ask for |
 //! | `runs` | what hosts report, and which runs are lost |
 //! | `assignments` | what the master sends to hosts |
+//! | `lifetimes` | the time by which lifetimes end |
 
 mod assignments;
+mod lifetimes;
 mod requests;
 mod runs;
 
@@ -55,6 +57,7 @@ pub(super) struct Vms {
     /// The request files that the last round has not finished, by name.
     unfinished: BTreeMap<String, requests::Progress>,
     site: Site,
+    clock: lifetimes::Clock,
     round_due: Instant,
     /// No VM is placed before this time, because it may have a run that a rollback has taken out of the records.
     pub place_after: Instant,
@@ -78,6 +81,7 @@ impl Vms {
             requests: Backlog::new(layout.vm_requests()),
             unfinished,
             site: Site::default(),
+            clock: lifetimes::Clock::start(),
             round_due: now,
             place_after: now,
         })
@@ -117,6 +121,7 @@ impl Master {
 
     /// Marks the VMs whose lifetime is over or whose directory is gone.
     fn find_deleted_vms(&mut self, changes: &Changes<Dir>) -> Result<()> {
+        let now_ms = self.time_for_lifetimes()?;
         // Any user can fill `vms/`, so it is not listed.
         let changed = changes.names.get(&Dir::Vms);
         for (name, vm) in &mut self.vms.state.vms {
@@ -124,7 +129,6 @@ impl Master {
             if may_be_gone && !has_directory(&self.layout, name, vm)? {
                 vm.halt(Goal::Deleted);
             }
-            let now_ms = now_ms();
             // The record has only the `vm.toml` of the last request, and the owner may have edited it since.
             if vm.must_expire(now_ms) && !vm.protected {
                 vm.protected = Spec::is_protected(&self.layout.vms().join(name), false)?;
