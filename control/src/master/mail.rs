@@ -2,7 +2,7 @@
 //!
 //! A thread sends the messages after their events are journaled, so a slow or missing mailer delays no job. A message that
 //! fails for a time is tried again, and delays no other (`a_greylisted_message_comes_later_and_once`). The next master does
-//! not know which ones were left.
+//! not know which ones were left, so a master that stops sends or logs them (`mail_is_sent_before_the_master_stops`).
 //!
 //! An array of `sbatch` gets one message at its first start and one at its last end, unless it asks for more
 //! (`an_array_of_sbatch_gets_mail_as_a_whole`).
@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use files::WarnOnce;
@@ -26,12 +27,15 @@ const BACKLOG_MAX: usize = 10_000;
 const RETRY_FOR: Duration = Duration::from_secs(24 * 3600);
 const FIRST_PAUSE: Duration = Duration::from_secs(5);
 const LONGEST_PAUSE: Duration = Duration::from_secs(900);
+/// How long the end of a term waits for the mailer. The master holds its lock meanwhile.
+const FINISH_WITHIN: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     /// About the records that are not journaled yet.
     pending: Vec<Letter>,
     sender: Option<SyncSender<Letter>>,
+    thread: Option<JoinHandle<()>>,
     /// The settings in force. They also apply to the messages that wait.
     config: Arc<Mutex<MailConfig>>,
     warn_once: WarnOnce,
@@ -137,17 +141,32 @@ impl Outbox {
     }
 
     fn sender(&mut self, host: &str) -> Result<&SyncSender<Letter>, String> {
-        let running = self.sender.take();
-        let start = || {
-            let ((sender, letters), config, host) =
-                (mpsc::sync_channel(BACKLOG_MAX), self.config.clone(), host.to_owned());
-            std::thread::Builder::new()
-                .name("mail".into())
-                .spawn(move || post(&letters, &config, &host))
-                .map(|_| sender)
-        };
-        let sender = running.map_or_else(start, Ok).map_err(|error| error.to_string())?;
+        if let Some(running) = self.sender.take() {
+            return Ok(self.sender.insert(running));
+        }
+        let (sender, letters) = mpsc::sync_channel(BACKLOG_MAX);
+        let config = self.config.clone();
+        let host = host.to_owned();
+        let started =
+            std::thread::Builder::new().name("mail".into()).spawn(move || post(&letters, &config, &host));
+        self.thread = Some(started.map_err(|error| error.to_string())?);
         Ok(self.sender.insert(sender))
+    }
+}
+
+impl Drop for Outbox {
+    /// The process may exit next, which would end the thread.
+    fn drop(&mut self) {
+        self.sender = None;
+        let Some(thread) = &self.thread else { return };
+        let begun = Instant::now();
+        while !thread.is_finished() {
+            if begun.elapsed() >= FINISH_WITHIN {
+                tracing::warn!("the mailer is slow: mail about jobs is lost if this process exits now");
+                return;
+            }
+            std::thread::sleep(FINISH_WITHIN / 200);
+        }
     }
 }
 
@@ -160,7 +179,7 @@ fn post(letters: &Receiver<Letter>, config: &Mutex<MailConfig>, host: &str) {
             waiting.first_key_value().map(|((due, _), _)| due.saturating_duration_since(Instant::now()));
         let (first_try, mut letter) = match letters.recv_timeout(due.unwrap_or(RETRY_FOR)) {
             Ok(letter) => (Instant::now(), letter),
-            Err(RecvTimeoutError::Disconnected) => return,
+            Err(RecvTimeoutError::Disconnected) => break,
             Err(RecvTimeoutError::Timeout) => match waiting.pop_first() {
                 Some(((_, first_try), letter)) => (first_try, letter),
                 None => continue,
@@ -179,6 +198,9 @@ fn post(letters: &Receiver<Letter>, config: &Mutex<MailConfig>, host: &str) {
             letter.to = failure.retry;
             waiting.insert((Instant::now() + age.clamp(FIRST_PAUSE, LONGEST_PAUSE), first_try), letter);
         }
+    }
+    for Letter { to, subject, .. } in waiting.into_values() {
+        tracing::warn!(?to, subject, "mail about a job was not sent, because the master stops");
     }
 }
 
@@ -243,7 +265,23 @@ mod tests {
             outbox.note(&record, &bench.queue, &bench.settings);
             bench.apply(record);
         }
-        outbox.pending.into_iter().map(|letter| letter.subject).collect()
+        outbox.pending.iter().map(|letter| letter.subject.clone()).collect()
+    }
+
+    #[test]
+    fn mail_is_sent_before_the_master_stops() {
+        let dir = tempfile::tempdir().unwrap();
+        let program = dir.path().join("sendmail");
+        let script = "#!/bin/sh\ncat >/dev/null; sleep 0.05; echo $5 >>$0.sent\n";
+        files::publish(&program, script.as_bytes(), 0o755).unwrap();
+        let config = MailConfig { sendmail: program.display().to_string(), ..MailConfig::default() };
+        let mut outbox = Outbox::default();
+        for user in ["ann", "bob"] {
+            outbox.pending.push(Letter::new(vec![user.into()], "subject".into(), "body".into()));
+        }
+        outbox.send(&config, "h");
+        drop(outbox);
+        assert_eq!(std::fs::read_to_string(program.with_extension("sent")).unwrap(), "ann@h\nbob@h\n");
     }
 
     #[test]
