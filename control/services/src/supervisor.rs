@@ -349,9 +349,10 @@ impl<'a> Supervisor<'a> {
                 disk.remove(&self.files.move_order(moving))?;
             }
         }
-        self.keep_members()?;
-        self.spec
-            .on_change_for(host)
-            .map_or(Ok(()), |command| self.on_change.tend(command, self.config, &self.files))
+        let published = self.keep_members();
+        if let Some(command) = self.spec.on_change_for(host) {
+            self.on_change.tend(command, self.config, &self.files)?;
+        }
+        published
     }
 }
