@@ -46,6 +46,7 @@ pub struct Cluster {
     pub namespace: Arc<FakeNamespace>,
     authority: Authority,
     hub: MemoryHub,
+    clients: AtomicU64,
     _serving: Vec<Serving>,
 }
 
@@ -110,7 +111,7 @@ impl Cluster {
             serving
                 .push(server.serve(&Endpoint::Memory(10 + number), Service::Brick, handler).await.unwrap());
         }
-        Cluster { world, namespace, authority, hub, _serving: serving }
+        Cluster { world, namespace, authority, hub, clients: AtomicU64::new(0), _serving: serving }
     }
 
     pub fn config(&self) -> ClientConfig {
@@ -123,7 +124,10 @@ impl Cluster {
         }
     }
 
-    pub async fn client_with(&self, config: ClientConfig) -> Client {
+    /// Each client gets an id of its own, because a new session ends the earlier one with the same id.
+    pub async fn client_with(&self, mut config: ClientConfig) -> Client {
+        let number = self.clients.fetch_add(1, Ordering::SeqCst);
+        config.client = config.client.for_purpose(&format!("client {number}"));
         Client::connect(config, self.client_net()).await.unwrap()
     }
 

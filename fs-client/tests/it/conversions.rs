@@ -50,7 +50,8 @@ async fn converted_files_match_their_copies() {
         let worker = scene.cluster.worker(u64::MAX).await;
         for number in 0..50 {
             scene.step(number).await;
-            if number % 5 == 4 {
+            // An empty file has no layer to convert.
+            if number % 5 == 4 && !scene.live.is_empty() {
                 convert_at_random(&mut scene).await;
             }
         }
@@ -184,7 +185,7 @@ async fn cancelled_job_stops() {
         matches!(namespace.report_of(id), Some(JobOutcome::Running { copied_bytes: 1.. }))
     })
     .await;
-    namespace.inner.lock().unwrap().jobs.remove(&id);
+    namespace.cancel_job(id);
     bed.worker.until_idle(Duration::from_secs(1)).await;
     assert!(begun.elapsed() < Duration::from_secs(10), "the whole job takes 20 s");
     let sessions = namespace.sessions();
@@ -220,7 +221,11 @@ async fn coded_file_keeps_its_holes() {
         let namespace = &bed.cluster.namespace;
         if !is_known {
             namespace.recall_for_reader(None, bed.ino).await.unwrap();
-            namespace.inner.lock().unwrap().node(bed.ino).unwrap().attr.data = Default::default();
+            namespace.edit(|txn| {
+                let mut inode = txn.inode(bed.ino)?;
+                inode.data = Default::default();
+                txn.put_inode(bed.ino, &inode)
+            });
         }
         let outcome = namespace.convert(WORKER, &bed.to_coded(PIECE).await).await;
         assert_eq!(outcome, JobOutcome::Done { allocated_bytes: 20 * BLOCK });

@@ -32,7 +32,7 @@ async fn mounted_by(
     mount: MountConfig,
 ) -> Option<Mounted> {
     let cluster = Cluster::start().await;
-    cluster.namespace.inner.lock().unwrap().gives_estates = true;
+    cluster.namespace.inner.lock().unwrap().gives_delegations = true;
     let client = change(cluster.config());
     mounted_with(cluster, client, mount).await
 }
@@ -43,7 +43,7 @@ async fn until_owned(m: &Mounted, dir: &'static str) -> u64 {
     let namespace = m.cluster.namespace.clone();
     m.run(move |root| {
         let mut made = 0;
-        while !namespace.inner.lock().unwrap().estates.contains(&ino) {
+        while !namespace.is_delegated(ino) {
             File::create_new(root.join(dir).join(format!("first-{made}"))).unwrap();
             made += 1;
         }
@@ -56,8 +56,8 @@ async fn until_owned(m: &Mounted, dir: &'static str) -> u64 {
 async fn full_namespace_rejects_delegated_creates_and_takes_removals() {
     let Some(m) = mounted(SessionClass::Standard).await else { return };
     let namespace = &m.cluster.namespace;
-    // The fake namespace knows no delegated `mkdir`.
-    namespace.inner.lock().unwrap().gives_estates = false;
+    // The namespace must have stored these names before it is full.
+    namespace.inner.lock().unwrap().gives_delegations = false;
     m.run(|root| {
         fs::create_dir(root.join("dir")).unwrap();
         for name in ["tree/a", "tree/b", "tree/c", "tree/d"] {
@@ -66,7 +66,7 @@ async fn full_namespace_rejects_delegated_creates_and_takes_removals() {
         }
     })
     .await;
-    namespace.inner.lock().unwrap().gives_estates = true;
+    namespace.inner.lock().unwrap().gives_delegations = true;
     until_owned(&m, "dir").await;
     *namespace.refused.lock().unwrap() = Some((FsRequest::adds_to_state, Status::Fs(FsError::NoSpace)));
     namespace.report_free_percent(2).await;
@@ -211,7 +211,7 @@ async fn who_is_far_ahead_of_the_namespace_waits() {
 async fn small_files_are_closed_at_once() {
     const FILES: usize = 200;
     let cluster = Cluster::start().await;
-    cluster.namespace.inner.lock().unwrap().gives_estates = true;
+    cluster.namespace.inner.lock().unwrap().gives_delegations = true;
     // As many as the namespace has members.
     cluster.world.map.send_modify(|map| map.replicas = 1);
     let client = ClientConfig { kept_bytes: MAX_INLINE_BYTES, sharing: Sharing::Shared, ..cluster.config() };
@@ -265,7 +265,7 @@ async fn what_is_changed_while_a_directory_is_taken_is_known() {
         }
     })
     .await;
-    until("it is given", || namespace.inner.lock().unwrap().estates.contains(&ino)).await;
+    until("it is given", || namespace.is_delegated(ino)).await;
     let dir = m
         .run(move |_| {
             dir.set_permissions(fs::Permissions::from_mode(0o700)).unwrap();

@@ -61,7 +61,7 @@ async fn a_used_up_quota_stops_who_writes_more() {
     let client = cluster.client().await;
     let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
     let mut data = pattern(1, 100_000);
-    cluster.namespace.inner.lock().unwrap().quota_bytes = Some(50_000);
+    cluster.namespace.set_quota(Some(50_000));
     client.write_at(&file, 0, &data).await.unwrap();
     client.fsync(&file).await.unwrap();
     let refused = |result: Result<(), Error>| result.unwrap_err().errno() == Errno::DQUOT;
@@ -77,7 +77,7 @@ async fn a_used_up_quota_stops_who_writes_more() {
     }
     client.write_at(&file, 0, &data).await.unwrap();
     client.setattr(file.ino(), size(100_000)).await.unwrap();
-    cluster.namespace.inner.lock().unwrap().quota_bytes = None;
+    cluster.namespace.set_quota(None);
     client.write_at(&file, 100_000, b"more").await.unwrap();
     data.extend_from_slice(b"more");
     client.fsync(&file).await.unwrap();

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use brickyard_fs_client::{Client, ClientConfig, Error, Sharing};
-use wire::id::{Ino, NodeId};
+use wire::id::Ino;
 use wire::meta::{AttrChanges, FsRequest, MAX_INLINE_BYTES, Name, RenameMode, SetTime, Storage, Timestamp};
 use wire::status::Status;
 
@@ -128,7 +128,7 @@ async fn a_file_that_grows_goes_to_bricks() {
 async fn two_who_write_to_it_lose_nothing() {
     let cluster = Cluster::start().await;
     let one = keeper(&cluster, Sharing::Shared).await;
-    let config = ClientConfig { kept_bytes: MAX_INLINE_BYTES, client: NodeId([6; 16]), ..cluster.config() };
+    let config = ClientConfig { kept_bytes: MAX_INLINE_BYTES, ..cluster.config() };
     let other = cluster.client_with(config).await;
     let file = one.create_path(b"file", 0o644, read_write()).await.unwrap();
     let ino = file.ino();
@@ -204,8 +204,7 @@ async fn what_is_written_lies_above_content_kept_meanwhile() {
     for notices_first in [false, true] {
         let cluster = Cluster::start().await;
         let one = keeper(&cluster, Sharing::Shared).await;
-        let config =
-            ClientConfig { kept_bytes: MAX_INLINE_BYTES, client: NodeId([6; 16]), ..cluster.config() };
+        let config = ClientConfig { kept_bytes: MAX_INLINE_BYTES, ..cluster.config() };
         let other = cluster.client_with(config).await;
         let small = other.create_path(b"file", 0o644, read_write()).await.unwrap();
         let ino = small.ino();

@@ -9,6 +9,7 @@ use tokio::time::sleep;
 use wire::brick::BrickRequest;
 use wire::fuzz::{Campaign, Random};
 use wire::id::Ino;
+use wire::job::{MergeTask, Task};
 use wire::map::ROLLBACK_EPOCH_GAP;
 use wire::status::Status;
 use wire::timing::RETIRED_LAYER_LIFETIME;
@@ -40,7 +41,7 @@ pub struct Scene {
     pub clients: Vec<(Client, Arc<File>)>,
     pub random: Random,
     pub ino: Ino,
-    live: Vec<u8>,
+    pub live: Vec<u8>,
     /// Oldest first.
     snapshots: Vec<(Ino, Vec<u8>)>,
 }
@@ -92,21 +93,12 @@ impl Scene {
         }
     }
 
-    /// Merges the snapshot's layer with the next one, unless another file begins with it or it has been converted.
+    /// Deletes a snapshot, and has one of the clients run the merges that follow.
     async fn delete_snapshot(&mut self, at: usize) {
-        let namespace = &self.cluster.namespace;
         let (ino, _) = self.snapshots.remove(at);
-        let unused = namespace.layers_of(ino)[0].data;
-        namespace.forget(ino);
-        let is_used = self.snapshots.iter().any(|(other, _)| namespace.layers_of(*other)[0].data == unused);
-        let layers = namespace.layers_of(self.ino);
-        let depth = layers.iter().position(|layer| layer.data == unused).unwrap_or(0);
-        if !is_used && depth > 0 && layers[depth - 1].placement == layers[depth].placement {
-            let worker = [FIRST, SECOND][self.random.below(2) as usize];
-            namespace.merge(worker, (self.ino, depth - 1), self.random.one_in(2)).await;
-        } else if !is_used {
-            namespace.make_writable(self.ino);
-        }
+        let worker = [FIRST, SECOND][self.random.below(2) as usize];
+        self.cluster.namespace.forget(ino);
+        self.cluster.namespace.compact(worker).await;
     }
 
     pub async fn check(&self, client: &Client) {
@@ -200,15 +192,18 @@ async fn reads_outlive_merges() {
     let cluster = start().await;
     let client = cluster.patient_client(0).await;
     let file = create(&client, "live").await;
-    for (name, data) in [("first", b"old old"), ("second", b"new new")] {
-        client.write_at(&file, 0, data).await.unwrap();
-        snapshot(&cluster, &client, file.ino(), name).await;
-    }
+    client.write_at(&file, 0, b"old old").await.unwrap();
+    let first = snapshot(&cluster, &client, file.ino(), "first").await;
+    client.write_at(&file, 0, b"new new").await.unwrap();
+    snapshot(&cluster, &client, file.ino(), "second").await;
     client.write_at(&file, 2 * CHUNK, b"top").await.unwrap();
     assert_eq!(&client.read_at(&file, 0, 7).await.unwrap()[..], b"new new");
-    let job = cluster.namespace.merge(FIRST, (file.ino(), 1), false).await;
+    let retired = cluster.namespace.layers_of(file.ino())[1].data;
+    cluster.namespace.forget(first);
+    cluster.namespace.compact(FIRST).await;
+    assert!(cluster.namespace.layers_of(file.ino()).iter().all(|layer| layer.data != retired));
     sleep(RETIRED_LAYER_LIFETIME).await;
-    cluster.world.trim(job.upper.data, 0);
+    cluster.world.trim(retired, 0);
     client.write_at(&file, 0, b"the").await.unwrap();
     client.fsync(&file).await.unwrap();
     assert_eq!(&client.read_at(&file, 0, 7).await.unwrap()[..], b"the new");
@@ -290,7 +285,10 @@ async fn rollback_ends_a_merge() {
         counted.fetch_add(is_write.into(), Ordering::SeqCst);
         is_write.then_some(Fault::Refuse(Status::Busy))
     });
-    cluster.namespace.start_job(FIRST, wire::job::Task::Merge(cluster.namespace.merge_task(ino, 0)));
+    let layers = cluster.namespace.layers_of(ino);
+    let task =
+        MergeTask { layout: cluster.namespace.attr_of(ino).layout, upper: layers[0], lower: layers[1] };
+    cluster.namespace.start_job(FIRST, Task::Merge(task));
     until("the first attempt", || attempts.load(Ordering::SeqCst) > 0).await;
     cluster.world.map.send_modify(|map| map.epoch.0 += ROLLBACK_EPOCH_GAP);
     sleep(Duration::from_secs(10)).await;

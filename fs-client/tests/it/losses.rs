@@ -88,7 +88,7 @@ async fn hole_is_never_taken_for_lost_data() {
     let seen = known_at_punch.clone();
     cluster.world.fault(move |_, request| {
         if matches!(request, BrickRequest::Write { change: WriteOp::Punch { .. }, .. }) {
-            seen.lock().unwrap().push(namespace.known_data(ino));
+            seen.lock().unwrap().push(namespace.attr_of(ino).data.0);
         }
         None
     });
@@ -99,7 +99,7 @@ async fn hole_is_never_taken_for_lost_data() {
     writer.write_at(&file, 3 * MIB, &pattern(3, MIB as usize)).await.unwrap();
     writer.fallocate(&file, FallocateMode::PunchHole, 3 * MIB, MIB).await.unwrap();
     writer.fsync(&file).await.unwrap();
-    assert_eq!(cluster.namespace.known_data(ino), (0..MIB).into());
+    assert_eq!(cluster.namespace.attr_of(ino).data.0, (0..MIB).into());
 }
 
 #[tokio::test(start_paused = true)]

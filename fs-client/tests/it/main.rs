@@ -8,11 +8,14 @@ mod cluster;
 mod coded_pool;
 mod holds;
 mod namespace;
-mod namespace_layers;
-mod namespace_leases;
+mod namespace_jobs;
+mod namespace_leader;
+mod namespace_machine;
 mod namespace_recalls;
-mod namespace_state;
 mod operations;
+#[allow(dead_code)] // The tests of the namespace use all of it.
+#[path = "../../../namespace/tests/it/store.rs"]
+mod store;
 
 // The tests.
 mod api_0_3_0;

@@ -1,17 +1,23 @@
-//! A namespace in memory as clients reach it: sessions, answers, and knobs to break them.
+//! The mock namespace as clients reach it: sessions, answers, and knobs to break them. Its state machine is the real one.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use namespace::coherence::replicated::locks;
+use namespace::command::{Caller, NewSession, Op, Outcome};
+use namespace::store::records::decode;
+use namespace::store::{Read, keys};
+use namespace::tree::replicated::{layers, usage};
+use namespace::txn::{Txn, TxnResult};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 use wire::id::{Ino, SessionId};
 use wire::meta::{
-    Access, Attr, ClockReading, ClusterReply, ClusterRequest, FsReply, FsRequest, LeaseRequest, LockRecall,
-    MetaCall, MetaProtocol, MetaReply, MetaRequest, RenewalNews, ServerDisk, ServerInfo, SessionGrant,
-    Timestamp, WriteMode,
+    Access, Attr, ClockReading, ClusterReply, ClusterRequest, FsReply, FsRequest, LeaseRequest, Limits,
+    LockHeld, MetaCall, MetaProtocol, MetaReply, MetaRequest, QuotaOf, RenewalNews, ServerDisk, ServerInfo,
+    SessionGrant, Sharing, Timestamp, WriteMode,
 };
 use wire::net::typed::TypedHandler;
 use wire::net::{BoxFuture, Peer};
@@ -20,8 +26,10 @@ use wire::status::Status;
 use crate::bricks::{OVERLOADED, World};
 use crate::cluster::{NAMESPACE, until};
 use crate::holds::{Hold, Holds, IsCall, Stage, is_release};
+use crate::namespace_jobs::Jobs;
+use crate::namespace_leader::{Answer, Inner};
+use crate::namespace_machine::State;
 use crate::namespace_recalls::Questions;
-use crate::namespace_state::{Answer, Inner};
 
 /// What becomes of the call with which a session ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,6 +78,7 @@ pub struct FakeNamespace {
     pub suspicions: AtomicU64,
     holds: Holds,
     pub questions: Mutex<Questions>,
+    pub jobs: Mutex<Jobs>,
     /// See [`FakeNamespace::partition`].
     partitioned: Mutex<Option<SessionId>>,
     /// The state or the questions have changed.
@@ -88,8 +97,8 @@ fn take_one(counter: &AtomicU64) -> bool {
 impl FakeNamespace {
     pub fn new(world: Arc<World>) -> Self {
         Self {
+            inner: Mutex::new(Inner::new(world.clone())),
             world,
-            inner: Mutex::new(Inner::with_root()),
             lose_replies: AtomicU64::new(0),
             busy: AtomicU64::new(0),
             deaf: AtomicU64::new(0),
@@ -108,12 +117,29 @@ impl FakeNamespace {
             suspicions: AtomicU64::new(0),
             holds: Holds::default(),
             questions: Mutex::default(),
+            jobs: Mutex::default(),
             partitioned: Mutex::default(),
             changed: Notify::new(),
             arrived: Mutex::default(),
             log: Mutex::default(),
             told: Mutex::default(),
         }
+    }
+
+    pub fn read<T>(&self, work: impl FnOnce(&State) -> T) -> T {
+        work(&self.inner.lock().unwrap().state)
+    }
+
+    /// See [`State::edit`].
+    pub fn edit<T>(&self, work: impl FnOnce(&mut Txn<'_>) -> TxnResult<T>) -> T {
+        self.inner.lock().unwrap().state.edit(work)
+    }
+
+    /// Applies a command of the namespace itself.
+    fn apply(&self, op: Op) -> Result<Outcome, Status> {
+        let outcome = self.inner.lock().unwrap().apply(None, op);
+        self.changed.notify_waiters();
+        outcome
     }
 
     /// Returns when the clients have learned that so many percent of the namespace's disk are free.
@@ -142,14 +168,12 @@ impl FakeNamespace {
 
     /// Ends every session.
     pub fn expire_sessions(&self) {
-        let sessions = self.inner.lock().unwrap().sessions.clone();
-        sessions.into_iter().for_each(|session| self.expire_session(session));
+        self.read(State::sessions).into_iter().for_each(|session| self.expire_session(session));
     }
 
     /// Ends one session, with its opens, locks and leases.
     pub fn expire_session(&self, session: SessionId) {
-        self.inner.lock().unwrap().end_session(&self.world, session);
-        self.changed.notify_waiters();
+        self.apply(Op::EndSession { session, clean: false }).unwrap();
     }
 
     /// Cuts a client off from the namespace until [`FakeNamespace::reconnect`]. Readers and glimpses do not wait for it,
@@ -186,8 +210,7 @@ impl FakeNamespace {
 
     /// The sessions that hold a file's write lease, and the mode of its last grant.
     pub fn holders(&self, ino: Ino) -> (Vec<SessionId>, WriteMode) {
-        let lease =
-            self.inner.lock().unwrap().nodes.get(&ino).map(|node| node.lease.clone()).unwrap_or_default();
+        let lease = self.read(|state| state.lease(ino));
         (lease.grants.into_keys().collect(), lease.mode)
     }
 
@@ -220,24 +243,45 @@ impl FakeNamespace {
 
     /// How many sessions live.
     pub fn sessions(&self) -> usize {
-        self.inner.lock().unwrap().sessions.len()
+        self.read(State::sessions).len()
+    }
+
+    pub fn is_live(&self, session: SessionId) -> bool {
+        self.read(|state| state.is_live(session))
     }
 
     /// How many locks are held.
     pub fn locks(&self) -> usize {
-        self.inner.lock().unwrap().locks.len()
+        let records = self.read(|state| state.store().all(b"L").unwrap());
+        records.iter().map(|(key, value)| decode::<Vec<LockHeld>>(key, value).unwrap().len()).sum()
     }
 
     /// How many answers to changing calls are kept, since they may be asked for again.
     pub fn answers(&self) -> usize {
-        self.inner.lock().unwrap().replies.len()
+        self.read(|state| state.store().all(b"U").unwrap().len())
     }
 
-    /// Loses a file, with whoever has it open.
+    pub fn is_delegated(&self, dir: Ino) -> bool {
+        self.read(State::delegations).contains_key(&dir)
+    }
+
+    /// Sets or removes a quota for the whole filesystem.
+    pub fn set_quota(&self, bytes: Option<u64>) {
+        self.edit(|txn| usage::set(txn, QuotaOf::Dir(Ino::ROOT), Limits { bytes, files: None }));
+    }
+
+    /// Loses a file, with its leases and opens. Its name stays.
     pub fn forget(&self, ino: Ino) {
         let mut inner = self.inner.lock().unwrap();
-        inner.nodes.remove(&ino);
-        inner.open.retain(|(_, open), _| *open != ino);
+        inner.forget_opens(ino);
+        inner.state.edit(|txn| {
+            for (key, _) in txn.all(&keys::writers(ino))? {
+                txn.delete(key);
+            }
+            let inode = txn.inode(ino)?;
+            txn.delete(keys::inode(ino));
+            layers::forget_file(txn, ino, &inode)
+        });
     }
 
     /// Whether a client has reported the file as open.
@@ -246,53 +290,41 @@ impl FakeNamespace {
     }
 
     pub fn size_of(&self, ino: Ino) -> u64 {
-        self.inner.lock().unwrap().nodes[&ino].attr.size
+        self.attr_of(ino).size
     }
 
-    /// Content that is kept here.
+    /// The inline data of a file.
     pub fn content_of(&self, ino: Ino) -> Option<Vec<u8>> {
-        let inner = self.inner.lock().unwrap();
-        let node = &inner.nodes[&ino];
-        node.content.as_ref().map(|content| {
-            let mut content = content.to_vec();
-            content.resize(node.attr.size as usize, 0);
-            content
-        })
+        let file = self.read(|state| state.describe(SessionId(0), ino)).unwrap();
+        let mut content = file.inline?.to_vec();
+        content.resize(file.attr.size as usize, 0);
+        Some(content)
     }
 
     pub fn attr_of(&self, ino: Ino) -> Attr {
-        self.inner.lock().unwrap().nodes[&ino].attr.clone()
+        self.read(|state| state.attr(ino)).unwrap()
     }
 
     /// Executes a request at once. A repeated change gets its first answer.
     pub fn fs(&self, call: &MetaCall, request: &FsRequest) -> Answer {
         let mut inner = self.inner.lock().unwrap();
-        let session = call.session.filter(|s| inner.sessions.contains(s)).ok_or(Status::SessionGone)?;
+        let session =
+            call.session.filter(|session| inner.state.is_live(*session)).ok_or(Status::SessionGone)?;
+        if let FsRequest::Lease(LeaseRequest::ReportJob(report)) = request {
+            return Ok(self.jobs.lock().unwrap().record(&report.0));
+        }
+        let caller = Caller { session, seq: call.seq, answered_below: call.answered_below };
         if !request.is_mutation() {
-            return match request {
-                FsRequest::Lease(request) => inner.lease(&self.world, (session, call.seq), request),
-                _ => inner.look(session, request),
-            };
+            return inner.execute(caller, request);
         }
         assert!(call.seq >= call.answered_below, "a call below what was said to be answered");
-        if let Some(known) = inner.replies.get(&(session, call.seq)) {
-            return known.clone();
-        }
-        let answered_below = inner.answered_below.entry(session).or_insert(call.answered_below);
-        *answered_below = call.answered_below.max(*answered_below);
-        if call.seq < *answered_below {
-            // The client does not wait for this late attempt any more.
-            return Err(Status::Busy);
-        }
-        let answer = inner.change(&self.world, (session, call.seq), request);
-        if answer == Err(Status::Busy) {
-            return answer;
-        }
-        self.changed.notify_waiters();
-        inner.replies.insert((session, call.seq), answer.clone());
-        inner.replies.retain(|(s, seq), _| *s != session || *seq >= call.answered_below);
-        if !is_release(request) {
-            self.log.lock().unwrap().push(request.clone());
+        let is_repeated = inner.state.has_answer(session, call.seq);
+        let answer = inner.execute(caller, request);
+        if !is_repeated && inner.state.has_answer(session, call.seq) {
+            self.changed.notify_waiters();
+            if !is_release(request) {
+                self.log.lock().unwrap().push(request.clone());
+            }
         }
         answer
     }
@@ -342,20 +374,26 @@ impl FakeNamespace {
             ClusterRequest::OpenSession { .. } if self.no_sessions.load(Ordering::SeqCst) => {
                 Err(Status::Busy)
             }
-            ClusterRequest::OpenSession { .. } => {
-                let mut inner = self.inner.lock().unwrap();
-                inner.next_session += 1;
-                let session = SessionId(inner.next_session);
-                inner.sessions.insert(session);
+            ClusterRequest::OpenSession { client, host, mount, class, .. } => {
+                let new = NewSession {
+                    client: *client,
+                    host: host.clone(),
+                    mount: mount.clone(),
+                    // Tests use other clients beside an exclusive one.
+                    sharing: Sharing::Shared,
+                    class: *class,
+                };
+                let Outcome::Session(session) = self.apply(Op::BeginSession(new))? else {
+                    panic!("no session has begun")
+                };
                 let map = self.world.map.borrow().clone();
                 // A client whose session may have ended does not use its delegations.
-                let ttl_ms = if inner.gives_estates { 60_000 } else { 1000 };
+                let ttl_ms = if self.inner.lock().unwrap().gives_delegations { 60_000 } else { 1000 };
                 Ok(ClusterReply::Session(SessionGrant { session, ttl_ms, renew_ms: 50, map }))
             }
             ClusterRequest::Renew { .. } if take_one(&self.deaf) => Err(Status::Busy),
             ClusterRequest::Renew { open, .. } => {
-                let inner = self.inner.lock().unwrap();
-                call.session.filter(|s| inner.sessions.contains(s)).ok_or(Status::SessionGone)?;
+                call.session.filter(|session| self.is_live(*session)).ok_or(Status::SessionGone)?;
                 if let Some(open) = open {
                     *self.told.lock().unwrap() = open.clone();
                 }
@@ -373,19 +411,13 @@ impl FakeNamespace {
                 let until = Instant::now() + Duration::from_millis(u64::from(*wait_ms));
                 loop {
                     let recalled = self.changed.notified();
-                    let is_live = |session: &SessionId| {
-                        self.inner.lock().unwrap().sessions.contains(session)
-                            && !self.is_partitioned(*session)
-                    };
-                    let Some(session) = call.session.filter(is_live) else { break };
+                    let is_served =
+                        |session: &SessionId| self.is_live(*session) && !self.is_partitioned(*session);
+                    let Some(session) = call.session.filter(is_served) else { break };
                     if let Some(files) = self.questions.lock().unwrap().unsent.remove(&session) {
                         return Ok(ClusterReply::LeaseRecalls { files, delegations: Vec::new() });
                     }
-                    let recalls: Vec<LockRecall> = {
-                        let inner = self.inner.lock().unwrap();
-                        let own = inner.recalls.iter().filter(|(session, _)| call.session == Some(*session));
-                        own.map(|(_, recall)| *recall).collect()
-                    };
+                    let recalls = self.read(|state| locks::recalls(state.store(), session).unwrap());
                     if !recalls.is_empty() {
                         return Ok(ClusterReply::LockRecalls {
                             map: self.world.map.borrow().clone(),
@@ -409,7 +441,8 @@ impl FakeNamespace {
             }
             ClusterRequest::CloseSession if take_one(&self.refused_ends) => Err(Status::NotLeader(None)),
             ClusterRequest::CloseSession => {
-                call.session.into_iter().for_each(|session| self.expire_session(session));
+                let session = call.session.ok_or(Status::Malformed)?;
+                self.apply(Op::EndSession { session, clean: true })?;
                 Ok(ClusterReply::Done)
             }
             _ => Err(Status::Malformed),
@@ -424,6 +457,10 @@ impl TypedHandler<MetaProtocol> for FakeNamespace {
         call: MetaCall,
         _payload: Bytes,
     ) -> BoxFuture<'static, (Result<MetaReply, Status>, Bytes)> {
+        if matches!(call.request, MetaRequest::Fs(FsRequest::AwaitMoves(_))) {
+            // Every mount sends this long poll, and the mock reports no move.
+            return Box::pin(std::future::pending());
+        }
         Box::pin(async move {
             let answer = match &call.request {
                 _ if call.session.is_some_and(|session| self.is_partitioned(session)) => Err(Status::Busy),

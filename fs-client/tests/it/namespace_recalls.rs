@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use namespace::coherence::replicated::write_leases::mode_for;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout_at};
 use wire::id::{DataVersion, Ino, SessionId};
@@ -14,7 +15,8 @@ use wire::meta::{
 use wire::status::Status;
 
 use crate::namespace::FakeNamespace;
-use crate::namespace_state::{Answer, Node};
+use crate::namespace_leader::Answer;
+use crate::namespace_machine::State;
 
 /// A request that has waited so long for other sessions is answered with "busy".
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -48,7 +50,7 @@ impl FakeNamespace {
 
     /// Recalls the grants that conflict with a request, executes it, and adds glimpses to its reply.
     pub async fn after_recalls(&self, call: &MetaCall, request: &FsRequest) -> Answer {
-        let is_repeated = |session| self.inner.lock().unwrap().replies.contains_key(&(session, call.seq));
+        let is_repeated = |session| self.read(|state| state.has_answer(session, call.seq));
         let Some(session) = call.session.filter(|session| self.is_live(*session) && !is_repeated(*session))
         else {
             return self.fs(call, request);
@@ -61,17 +63,19 @@ impl FakeNamespace {
                     _turn = Some(self.enter_queue(ino).await?);
                 }
                 if !is_repeated(session) {
-                    let conflicts =
-                        |node: &Node| match node.lease.clone().grant(session, node.mode_for(mode), resume) {
+                    let conflicts = |state: &State| {
+                        let mode = state.inode(ino).map_or(mode, |inode| mode_for(&inode, mode));
+                        match state.lease(ino).grant(session, mode, resume) {
                             Err(Denial::Conflict(grants)) => grants,
                             _ => Grants::new(),
-                        };
+                        }
+                    };
                     self.recall(ino, RecalledFor::Writer, conflicts).await?;
                 }
             }
             FsRequest::SetXattr { ino, ref name, .. } if name == FLAGS_XATTR => {
                 _turn = Some(self.enter_queue(ino).await?);
-                self.recall(ino, RecalledFor::Writer, |node| node.lease.others(Some(session))).await?;
+                self.recall(ino, RecalledFor::Writer, |state| state.lease(ino).others(Some(session))).await?;
             }
             FsRequest::RemoveXattr { ino, ref name, .. } if name == FLAGS_XATTR => {
                 self.recall_for_reader(Some(session), ino).await?
@@ -83,7 +87,7 @@ impl FakeNamespace {
                 self.recall_for_reader(Some(session), ino).await?
             }
             FsRequest::Lease(LeaseRequest::RecallTree(top)) => {
-                let tree = self.inner.lock().unwrap().tree(top.0);
+                let tree = self.read(|state| state.tree(top.0));
                 for ino in tree {
                     self.recall_for_reader(None, ino).await?;
                 }
@@ -103,12 +107,8 @@ impl FakeNamespace {
         Ok(reply)
     }
 
-    fn is_live(&self, session: SessionId) -> bool {
-        self.inner.lock().unwrap().sessions.contains(&session)
-    }
-
     fn lease_of(&self, ino: Ino) -> FileLease {
-        self.inner.lock().unwrap().nodes.get(&ino).map(|node| node.lease.clone()).unwrap_or_default()
+        self.read(|state| state.lease(ino))
     }
 
     async fn enter_queue(&self, ino: Ino) -> Result<OwnedMutexGuard<()>, Status> {
@@ -119,9 +119,10 @@ impl FakeNamespace {
     /// Waits for the grants that exist now, and for those that resume them.
     pub async fn recall_for_reader(&self, except: Option<SessionId>, ino: Ino) -> Result<(), Status> {
         let last = self.lease_of(ino).others(except).into_iter().map(|(_, grant)| grant).max();
-        let left = |node: &Node| {
-            let is_earlier = |grant| Some(grant) <= last || Some(node.lease.first) <= last;
-            let mut grants = node.lease.others(except);
+        let left = |state: &State| {
+            let lease = state.lease(ino);
+            let is_earlier = |grant| Some(grant) <= last || Some(lease.first) <= last;
+            let mut grants = lease.others(except);
             grants.retain(|(holder, grant)| is_earlier(*grant) && !self.is_partitioned(*holder));
             grants
         };
@@ -133,12 +134,12 @@ impl FakeNamespace {
         &self,
         ino: Ino,
         by: RecalledFor,
-        in_the_way: impl Fn(&Node) -> Grants,
+        in_the_way: impl Fn(&State) -> Grants,
     ) -> Result<(), Status> {
         let (until, mut asked, mut ask_again) = (Instant::now() + PATIENCE, Grants::new(), Instant::now());
         while Instant::now() < until {
             let changed = self.changed.notified();
-            let grants = self.inner.lock().unwrap().nodes.get(&ino).map(&in_the_way).unwrap_or_default();
+            let grants = self.read(&in_the_way);
             if grants.is_empty() {
                 return Ok(());
             }
@@ -171,8 +172,8 @@ impl FakeNamespace {
             answers.extend(self.ask_holder(holder, attr.ino).await?);
         }
         // A holder may have flushed since the attributes were read.
-        if let Some(node) = self.inner.lock().unwrap().nodes.get(&attr.ino) {
-            *attr = node.attr.clone();
+        if let Ok(stored) = self.read(|state| state.attr(attr.ino)) {
+            *attr = stored;
         }
         answers.sort_unstable_by_key(|written| written.mtime);
         answers.iter().for_each(|written| written.apply_to(attr));

@@ -112,13 +112,15 @@ async fn emptied_file_leaves_a_lost_chain() {
         writer.write_at(file, 0, b"scratch").await.unwrap();
         writer.fsync(file).await.unwrap();
     }
-    // These files have layers.
-    let (mut all, mut snapshots) = ([&first[..], &later[..]].concat(), Vec::new());
+    // These files have layers. They are created in a row, so that they begin on three chains.
+    let mut layered = Vec::new();
     for number in 0..3 {
-        let (file, snapshot) = (
-            create(&writer, &format!("layered{number}")).await,
-            create(&writer, &format!("s{number}")).await,
-        );
+        layered.push(create(&writer, &format!("layered{number}")).await);
+    }
+    let mut all = [&first[..], &later[..]].concat();
+    let mut snapshots = Vec::new();
+    for (number, file) in layered.into_iter().enumerate() {
+        let snapshot = create(&writer, &format!("s{number}")).await;
         writer.write_at(&file, 0, b"scratch").await.unwrap();
         writer.fsync(&file).await.unwrap();
         cluster.namespace.take_snapshot(file.ino(), snapshot.ino()).await;
