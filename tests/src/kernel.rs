@@ -4,8 +4,10 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsRawFd, FromRawFd};
+use std::os::fd::{AsRawFd, FromRawFd, IntoRawFd};
 use std::os::unix::fs::OpenOptionsExt;
+
+use rustix::fs::{FlockOperation, flock};
 
 /// A shared, writable mapping of the beginning of a file.
 #[derive(Debug)]
@@ -152,6 +154,33 @@ fn wait_for_lock(file: &File, command: libc::c_int, lock: libc::flock) -> io::Re
     }
 }
 
+/// The call that takes a lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LockKind {
+    /// `flock`.
+    Flock,
+    /// `fcntl`, for the process.
+    Range,
+    /// `fcntl`, for the open file.
+    OpenFile,
+}
+
+impl LockKind {
+    /// Takes, converts or releases a lock on the whole file. It waits for other holders.
+    pub fn set(self, file: &File, mode: RangeLock) -> io::Result<()> {
+        let operation = match mode {
+            RangeLock::Read => FlockOperation::LockShared,
+            RangeLock::Write => FlockOperation::LockExclusive,
+            RangeLock::Unlock => FlockOperation::Unlock,
+        };
+        match self {
+            LockKind::Flock => Ok(flock(file, operation)?),
+            LockKind::Range => range_lock(file, mode, 0, 0),
+            LockKind::OpenFile => ofd_lock(file, mode, 0, 0),
+        }
+    }
+}
+
 /// fcntl(F_GETLK): who would be in the way of this lock, if anybody: its process id.
 pub fn range_lock_holder(file: &File, kind: RangeLock, start: i64, length: i64) -> io::Result<Option<i32>> {
     let mut lock = range(kind, start, length);
@@ -232,15 +261,21 @@ pub fn own_files() -> io::Result<()> {
     }
 }
 
+/// Gives this thread a working directory and a root of its own. The threads that it starts later share them.
+pub fn own_working_directory() -> io::Result<()> {
+    // SAFETY: the call takes no pointers, and this flag leaves the descriptors as they are.
+    match unsafe { libc::unshare(libc::CLONE_FS) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
 /// Makes `root` the root directory of this thread alone.
 ///
 /// # Errors
 /// The caller is not root, or `root` is no directory.
 pub fn own_root(root: &std::path::Path) -> io::Result<()> {
-    // SAFETY: the call takes no pointers, and this flag leaves the descriptors as they are.
-    if unsafe { libc::unshare(libc::CLONE_FS) } != 0 {
-        return Err(io::Error::last_os_error());
-    }
+    own_working_directory()?;
     std::os::unix::fs::chroot(root).and_then(|()| std::env::set_current_dir("/"))
 }
 
@@ -267,9 +302,13 @@ pub fn write_lease(file: &File) -> io::Result<()> {
 /// What the operating system says, at the close as well.
 pub fn write_and_close(path: &std::path::Path, bytes: &[u8]) -> io::Result<()> {
     use std::io::Write;
-    use std::os::fd::IntoRawFd;
     let mut file = std::fs::File::create(path)?;
     file.write_all(bytes)?;
+    close(file)
+}
+
+/// Closes a file, and returns the error that dropping it would discard.
+pub fn close(file: File) -> io::Result<()> {
     // Safety: the descriptor was given up to us, and nobody else has it.
     match unsafe { libc::close(file.into_raw_fd()) } {
         0 => Ok(()),

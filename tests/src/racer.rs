@@ -1,15 +1,28 @@
-//! `brickyard-racer DIRECTORY LOGS NUMBER SEED STEPS`: one worker of [`brickyard_tests::race`].
+//! `brickyard-racer data|turns DIRECTORY LOGS NUMBER SEED STEPS`: one worker of [`brickyard_tests::race`].
 
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
+use brickyard_tests::race::turns;
 use brickyard_tests::race::worker::Worker;
 
 fn main() -> Result<()> {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    let [dir, logs, number, seed, steps] = &args[..] else {
-        bail!("usage: brickyard-racer DIRECTORY LOGS NUMBER SEED STEPS")
+    let [race, dir, logs, number, seed, steps] = &args[..] else {
+        bail!("usage: brickyard-racer data|turns DIRECTORY LOGS NUMBER SEED STEPS")
     };
-    let mut worker = Worker::new(number.parse()?, Path::new(dir), Path::new(logs), seed.parse()?)?;
-    (0..steps.parse::<u64>()?).try_for_each(|_| worker.step()).with_context(|| format!("worker {number}"))
+    let dir = Path::new(dir);
+    let logs = Path::new(logs);
+    let number: u64 = number.parse()?;
+    let seed: u64 = seed.parse()?;
+    let steps: u64 = steps.parse()?;
+    let result = match race.as_str() {
+        "data" => {
+            let mut worker = Worker::new(number, dir, logs, seed)?;
+            (0..steps).try_for_each(|_| worker.step())
+        }
+        "turns" => turns::worker::Worker::new(number, dir, logs, seed)?.run(steps),
+        other => bail!("unknown race: {other}"),
+    };
+    result.with_context(|| format!("worker {number}"))
 }

@@ -77,9 +77,26 @@ def load(fd, length):
     return MAPPINGS[fd][:length]
 
 
-def store_and_sync(fd, data):
+def store(fd, data):
     MAPPINGS[fd][: len(data)] = data
+
+
+def store_and_sync(fd, data):
+    store(fd, data)
     MAPPINGS[fd].flush()
+
+
+def wait_for_lock(kind, fd, operation):
+    getattr(fcntl, kind)(fd, operation)
+
+
+def sent(fd):
+    """The content of a small file, as `sendfile` delivers it."""
+    reader, writer = os.pipe()
+    os.sendfile(writer, fd, 0, 8 * PAGE)
+    os.close(writer)
+    with open(reader, "rb") as pipe:
+        return pipe.read()
 
 
 def as_user(name, *args):
@@ -362,6 +379,81 @@ def a_mapping_and_the_other_mount_see_each_other(a, b):
     expect((a.pread(mapped, 4, 0), a.load(mapped, 4)), (b"two.", b"two."))
     b.pwrite(plain, b"six", 0)
     eventually(b"six.", a.load, mapped, 4)
+
+
+@between_mounts
+def a_mapped_counter_under_a_lock_loses_no_update(a, b):
+    a.put("lock", b"")
+    for kind, lock in (("flock", "lock"), ("lockf", "counter")):
+        a.put("counter", bytes(PAGE))
+        users = []
+        for host in (a, b):
+            mapped = host.open("counter", os.O_RDWR)
+            host.map_shared(mapped, PAGE)
+            users.append((host, mapped, host.open(lock, os.O_RDWR)))
+        for turn, (host, mapped, locked) in enumerate(3 * users):
+            host.wait_for_lock(kind, locked, fcntl.LOCK_EX)
+            expect(host.load(mapped, 1), bytes([turn]))
+            host.store(mapped, bytes([turn + 1]))
+            host.wait_for_lock(kind, locked, fcntl.LOCK_UN)
+        for host, mapped, _ in users:
+            host.fsync(mapped)
+            expect(host.pread(mapped, 1, 0), bytes([6]))
+        a.unlink("counter")
+
+
+@between_mounts
+def a_lock_shows_appended_data_to_sendfile(a, b):
+    a.put("file", b"old")
+    writer, reader = a.open("file", os.O_WRONLY), b.open("file", os.O_RDONLY)
+    expect(b.sent(reader), b"old")
+    a.flock(writer, fcntl.LOCK_EX)
+    a.write(writer, b"n" * (PAGE + 5))
+    a.flock(writer, fcntl.LOCK_UN)
+    b.wait_for_lock("flock", reader, fcntl.LOCK_SH)
+    expect(b.sent(reader), b"n" * (PAGE + 5))
+
+
+@between_mounts
+def a_removed_pipe_works_while_it_is_open(a, b):
+    for remover in (a, b):
+        a.mkfifo("pipe")
+        pipe = b.open("pipe", os.O_RDWR)
+        remover.unlink("pipe")
+        b.fchmod(pipe, 0o600)
+        seen = b.fstat(pipe)
+        expect((seen.st_mode, seen.st_nlink), (0o10600, 0))
+        b.fstatvfs(pipe)
+        b.write(pipe, b"text")
+        expect(b.read(pipe, 9), b"text")
+
+
+@between_mounts
+def a_working_directory_follows_a_move(a, b):
+    top = b.getcwd()
+    a.makedirs("run/out")
+    a.mkdir("old")
+    b.chdir("run/out")
+    a.rename("run", "old/run")
+    a.makedirs("run/out")
+    eventually(f"{top}/old/run/out", b.getcwd)
+    a.rename("old/run/out", "old/out")
+    eventually(f"{top}/old/out", b.getcwd)
+    expect(b.stat("..").st_ino, a.stat("old").st_ino)
+
+
+@between_mounts
+def a_removed_working_directory_is_empty(a, b):
+    top = b.getcwd()
+    a.mkdir("job")
+    b.chdir("job")
+    a.rmdir("job")
+    a.makedirs("job/new")
+    eventually("ENOENT", b.getcwd)
+    expect((b.stat(".").st_nlink, b.listdir()), (0, []))
+    expect((outcome(b.stat, "new"), outcome(b.mkdir, "new")), ("ENOENT", "ENOENT"))
+    b.chdir("..")
+    expect(b.getcwd(), top)
 
 
 @between_mounts

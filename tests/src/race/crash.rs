@@ -92,7 +92,7 @@ fn changes_at_risk(operations: &[Operation], file: &Survivor) -> impl Iterator<I
         Action::Create | Action::Truncate(_) | Action::Write(..) | Action::Append(_) => {
             Some(operation.clone())
         }
-        Action::Sync | Action::Publish(_) | Action::Read(..) | Action::Load(..) => None,
+        _ => None,
     })
 }
 

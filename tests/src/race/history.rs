@@ -79,6 +79,16 @@ pub enum Action {
     Read(u64, u64),
     /// Calls `pread`, and then copies from a mapping: the offset and the length.
     Load(u64, u64),
+    /// Stores into a mapping without `msync`: the offset and the length.
+    Store(u64, u64),
+    /// Reads the whole file in the way with this index in [`Way::ALL`](crate::mapped::Way::ALL).
+    ReadAll(u64),
+    /// Waits for a shared lock.
+    LockShared,
+    /// Waits for an exclusive lock.
+    LockExclusive,
+    /// Ends a lock.
+    Unlock,
 }
 
 impl Action {
@@ -92,6 +102,11 @@ impl Action {
             Action::Publish(name) => [5, name, 0],
             Action::Read(at, len) => [6, at, len],
             Action::Load(at, len) => [7, at, len],
+            Action::Store(at, len) => [8, at, len],
+            Action::ReadAll(way) => [9, 0, way],
+            Action::LockShared => [10, 0, 0],
+            Action::LockExclusive => [11, 0, 0],
+            Action::Unlock => [12, 0, 0],
         }
     }
 
@@ -106,6 +121,11 @@ impl Action {
             A::Publish(at),
             A::Read(at, len),
             A::Load(at, len),
+            A::Store(at, len),
+            A::ReadAll(len),
+            A::LockShared,
+            A::LockExclusive,
+            A::Unlock,
         ];
         all.get(kind as usize).copied()
     }
@@ -116,7 +136,7 @@ impl Action {
 pub struct Operation {
     /// Unique in the history: see [`Operation::worker`].
     pub id: u64,
-    /// The inode number.
+    /// The inode number, or the file's index in a race under locks.
     pub file: u64,
     /// What it does.
     pub action: Action,

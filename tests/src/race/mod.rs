@@ -7,13 +7,17 @@
 //! | [`judge`] | decides whether every read of a history was right |
 //! | [`crash`] | decides whether the files that a crash has left are right |
 //! | [`names`] | a race of its own, of names and attributes |
+//! | [`turns`] | a race of its own, of locks and mappings |
+//! | [`holds`] | a race of its own, of pipes, `O_PATH` descriptors and working directories |
 //!
 //! The workers choose the same operations for the same seed. Their timing differs from run to run.
 
 pub mod crash;
 pub mod history;
+pub mod holds;
 pub mod judge;
 pub mod names;
+pub mod turns;
 pub mod worker;
 
 use std::path::{Path, PathBuf};
@@ -50,10 +54,19 @@ impl Race {
     pub fn start(program: &str, dirs: &[PathBuf], logs: &Path, plan: Plan) -> Result<Race> {
         let first = dirs.first().context("a race needs a mount")?;
         Worker::new(0, first, logs, plan.seed)?.create_files()?;
+        Race::spawn(program, "data", dirs, logs, plan)
+    }
+
+    /// Starts the workers. `kind` is the first argument of `program`.
+    fn spawn(program: &str, kind: &str, dirs: &[PathBuf], logs: &Path, plan: Plan) -> Result<Race> {
         let mut race = Race { logs: logs.to_owned(), workers: Vec::new() };
         for (number, dir) in (1..=plan.workers * dirs.len() as u64).zip(dirs.iter().cycle()) {
             let mut command = Command::new("setpriv");
-            command.args(["--pdeathsig", "KILL", "--", program]).arg(dir).arg(logs).stdin(Stdio::null());
+            command
+                .args(["--pdeathsig", "KILL", "--", program, kind])
+                .arg(dir)
+                .arg(logs)
+                .stdin(Stdio::null());
             command.args([number, plan.seed + number, plan.steps].map(|number| number.to_string()));
             race.workers.push(command.spawn().context("cannot start a worker")?);
         }
@@ -74,12 +87,18 @@ impl Race {
         self.workers.iter_mut().try_fold(false, |has_any, worker| Ok(has_any || worker.try_wait()?.is_some()))
     }
 
-    /// Waits for the workers, which must all succeed. Then reads every file in each of `dirs`.
-    pub fn finish(mut self, dirs: &[PathBuf]) -> Result<History> {
+    /// Waits for the workers, which must all succeed.
+    fn wait(&mut self) -> Result<()> {
         for (number, worker) in (1..).zip(&mut self.workers) {
             let status = worker.wait()?;
             ensure!(status.success(), "worker {number} ended with {status}");
         }
+        Ok(())
+    }
+
+    /// Waits for the workers, which must all succeed. Then reads every file in each of `dirs`.
+    pub fn finish(mut self, dirs: &[PathBuf]) -> Result<History> {
+        self.wait()?;
         for (number, dir) in (self.workers.len() as u64 + 1..).zip(dirs) {
             Worker::new(number, dir, &self.logs, 0)?.read_files()?;
         }

@@ -269,7 +269,8 @@ fn a_renamed_directory_keeps_its_users() -> Result<()> {
     ensure!(second.join("d/a").exists());
     // The kernel marks a detached directory as deleted.
     let path = || fs::read_link(format!("/proc/self/fd/{}", dir.as_raw_fd()));
-    ensure!(path()? == second.join("d/sub"), "{:?}", path());
+    wait::until_true("the kernel follows the rename", LIMIT, || Ok(path()? == second.join("d/moved")))?;
+    ensure!(!second.join("d/sub").exists(), "the old name is still there");
     ensure!(second.join("d/moved/f").exists() && path()? == second.join("d/moved"), "{:?}", path());
     drop(dir);
     cluster.finish()

@@ -1,5 +1,6 @@
 //! Every byte that a read returns was written there or lies in a hole, and no read misses a write that had returned.
 //! No query of a name or an attribute misses a change that had returned.
+//! The holder of a lock sees all that earlier holders wrote. A held inode outlives its name, and follows its moves.
 //!
 //! Several processes on each mount use the same few files at once: see [`brickyard_tests::race`].
 
@@ -11,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::cluster::Workshop;
 use brickyard_tests::hosts::Process;
-use brickyard_tests::race::{Plan, Race, judge, names};
+use brickyard_tests::race::{Plan, Race, holds, judge, names, turns};
 use brickyard_tests::run::NOBODY;
 use brickyard_tests::seed::{self, Rng};
 use brickyard_tests::test_dir::setting;
@@ -50,11 +51,15 @@ impl Clock {
     }
 }
 
-/// Runs the rounds of a test. Each gets a new directory on each mount, and a seed.
-fn run_rounds(mounts: &[PathBuf], mut run: impl FnMut(&[PathBuf], u64) -> Result<()>) -> Result<()> {
+/// Runs the rounds of a race. Each gets a new directory on each mount, and a seed.
+fn run_rounds(
+    race: &str,
+    mounts: &[PathBuf],
+    mut run: impl FnMut(&[PathBuf], u64) -> Result<()>,
+) -> Result<()> {
     let mut rng = Rng::new(seed::of_this_run()?);
     for round in 0..setting("BRICKYARD_RACE_ROUNDS", 1)? {
-        let name = format!("round-{round}");
+        let name = format!("{race}-{round}");
         let dirs: Vec<PathBuf> = mounts.iter().map(|mount| mount.join(&name)).collect();
         fs::create_dir(&dirs[0])?;
         run(&dirs, rng.below(1 << 40)).context(name)?;
@@ -74,7 +79,7 @@ fn after_a_while(fault: &mut impl Fault, rng: &mut Rng) -> Result<()> {
 
 /// Runs and judges races of reads and writes.
 fn race_data(racer: &str, mounts: &[PathBuf], steps: u64, mut fault: impl Fault) -> Result<()> {
-    run_rounds(mounts, |dirs, seed| {
+    run_rounds("data", mounts, |dirs, seed| {
         let (logs, mut rng) = (tempfile::tempdir()?, Rng::new(!seed));
         let mut race = Race::start(racer, dirs, logs.path(), Plan { seed, workers: 4, steps })?;
         while !race.is_over()? {
@@ -86,9 +91,27 @@ fn race_data(racer: &str, mounts: &[PathBuf], steps: u64, mut fault: impl Fault)
 
 /// The same for names and attributes.
 fn race_names(mounts: &[PathBuf], steps: u64, mut fault: impl Fault) -> Result<()> {
-    run_rounds(mounts, |dirs, seed| {
+    run_rounds("names", mounts, |dirs, seed| {
         let mut rng = Rng::new(!seed);
         names::run(dirs, Plan { seed, workers: 3, steps }, || after_a_while(&mut fault, &mut rng))
+    })
+}
+
+/// Runs and judges races of locks and mappings.
+fn race_turns(mounts: &[PathBuf], steps: u64, mut fault: impl Fault) -> Result<()> {
+    run_rounds("turns", mounts, |dirs, seed| {
+        let logs = tempfile::tempdir()?;
+        let mut rng = Rng::new(!seed);
+        let plan = Plan { seed, workers: 2, steps };
+        turns::run(RACER, dirs, logs.path(), plan, || after_a_while(&mut fault, &mut rng))
+    })
+}
+
+/// Runs and judges races of pipes, `O_PATH` descriptors and working directories.
+fn race_holds(mounts: &[PathBuf], steps: u64, mut fault: impl Fault) -> Result<()> {
+    run_rounds("holds", mounts, |dirs, seed| {
+        let mut rng = Rng::new(!seed);
+        holds::run(dirs, Plan { seed, workers: 4, steps }, || after_a_while(&mut fault, &mut rng))
     })
 }
 
@@ -133,14 +156,18 @@ fn on_two_mounts(
 
 #[test]
 fn reads_are_right_while_mounts_pause_and_clocks_shift() -> Result<()> {
-    on_two_mounts(&[], |mounts, fault| race_data(RACER, mounts, 250, fault))
+    on_two_mounts(&[], |mounts, fault| {
+        race_data(RACER, mounts, 250, &mut *fault)?;
+        race_turns(mounts, 80, fault)
+    })
 }
 
-/// With `BRICKYARD_TEST_DIR`, this checks the judge against a local filesystem.
+/// With `BRICKYARD_TEST_DIR`, this checks the judges against a local filesystem.
 #[test]
 fn reads_are_right_on_an_exclusive_mount() -> Result<()> {
     let dir = TestDir::new()?;
     race_data(RACER, &[dir.path().to_owned()], 300, no_fault)?;
+    race_turns(&[dir.path().to_owned()], 40, no_fault)?;
     dir.finish()
 }
 
@@ -198,14 +225,19 @@ fn reads_are_right_on_mounts_of_an_ordinary_user() -> Result<()> {
 
 #[test]
 fn names_are_right_while_mounts_pause_and_clocks_shift() -> Result<()> {
-    on_two_mounts(&["names_lent", "attributes_lent"], |mounts, fault| race_names(mounts, 20, fault))
+    on_two_mounts(&["names_lent", "attributes_lent"], |mounts, fault| {
+        race_names(mounts, 20, &mut *fault)?;
+        race_holds(mounts, 20, fault)
+    })
 }
 
-/// This checks the judge against the local filesystem.
+/// This checks the judges against the local filesystem.
 #[test]
 fn names_are_right_on_two_bind_mounts() -> Result<()> {
     let workshop = Workshop::new()?;
     let (disk, mounts) = (workshop.dir("disk")?, [workshop.dir("first")?, workshop.dir("second")?]);
     mounts.iter().try_for_each(|mount| rustix::mount::mount_bind(&disk, mount))?;
-    race_names(&mounts, 12, no_fault)
+    race_names(&mounts, 12, no_fault)?;
+    race_turns(&mounts, 80, no_fault)?;
+    race_holds(&mounts, 12, no_fault)
 }

@@ -72,7 +72,7 @@ impl Window<'_> {
             for id in std::mem::take(&mut found) {
                 let grants = if is_user { self.grants(id, SEARCH) } else { [true].into() };
                 for node in versions(self.states, id) {
-                    errors.extend((node.nlink == 0).then_some(Errno::STALE));
+                    errors.extend((node.nlink == 0 && id != start).then_some(Errno::STALE));
                     errors.extend((node.is_directory() && grants.contains(&false)).then_some(Errno::ACCESS));
                     match node.entries.get(name) {
                         _ if node.kind == FileType::RegularFile => errors.push(Errno::NOTDIR),
@@ -142,6 +142,10 @@ impl Window<'_> {
 
     /// Whether a query about a path below a node may have this result.
     pub fn allows(&self, place: (Id, &str), query: Query, result: &Result<Answer, Errno>) -> bool {
+        // A removed node lives as long as it is open.
+        if place.1.is_empty() && matches!(result, Err(Errno::STALE)) {
+            return false;
+        }
         let (found, errors) = self.walk(place, query == Query::Access);
         found.into_iter().any(|id| self.explains(id, query, result))
             || result.as_ref().is_err_and(|error| errors.contains(error))
