@@ -2,7 +2,7 @@
 //! jobs does not grow with the file.
 //!
 //! 1. A line that the journal and a file both have comes once (`each_line_comes_once_across_journal_and_rotation`).
-//! 2. Lines are nearly in the order of their ends. The search stops after [`OLD_LINES_MAX`] lines in a row that are too
+//! 2. Lines are nearly in the order of their ends. The search stops after `OLD_LINES_MAX` lines in a row that are too
 //!    old (`a_search_stops_where_the_lines_are_too_old`).
 //! 3. A search holds one block of a file, and the caller decides which lines stay in memory
 //!    (`memory_does_not_grow_with_the_accounting` in the tests of `control`).

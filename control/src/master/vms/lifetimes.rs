@@ -9,7 +9,6 @@ use std::time::Duration;
 use files::clock::{now_ms, uptime};
 use files::{At, Result, WarnOnce, disk};
 use queue::masters::ACTIVE;
-use queue::paths::QueuePaths;
 
 use crate::master::Master;
 
