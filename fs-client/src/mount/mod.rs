@@ -27,7 +27,6 @@ mod recheck;
 mod removed;
 mod rollback_attribute;
 mod root;
-mod same_call;
 mod sqlite;
 mod table;
 mod trash;
@@ -143,8 +142,7 @@ impl Mount {
         let allow_non_empty = config.allow_non_empty;
         let checked = blocking(mountpoint, move || check::prepare(&wanted, allow_non_empty)).await??;
         let (done, ended) = watch::channel(false);
-        let takes_delegations = config.takes_delegations(client.sharing());
-        let adapter = Arc::new(fs::Adapter::new(client, root, takes_delegations));
+        let adapter = Arc::new(fs::Adapter::new(client, root, &config));
         let (path, handler) = (checked.clone(), adapter.clone());
         let (stop_timeout, readahead) = (config.stop_timeout, config.kernel_readahead_kib);
         let (point, server) =

@@ -21,7 +21,6 @@ use super::lent::Lent;
 use super::lookups::Caller;
 use super::process;
 use crate::client::{Client, without_privileges};
-use crate::config::Sharing;
 use crate::error::Error;
 
 /// A call fails with `ESTALE` if the ownership changes under so many of its requests in a row.
@@ -139,13 +138,13 @@ impl Recheck {
         doubted.map(|present| Access::of(self.caller, present.clone()))
     }
 
-    /// Rule 2. An attempt gets the present attributes if the request depends on them, and the mount is shared.
+    /// Rule 2. An attempt gets the present attributes if the request depends on them.
     async fn repeat<T, F: Future<Output = Result<T, Error>>>(
         &self,
-        (client, depends): (&Client, bool),
+        depends: bool,
         attempt: impl Fn(Option<Attr>) -> F,
     ) -> Result<T, Error> {
-        let (depends, mut attempts) = (depends && client.sharing() == Sharing::Shared, 1);
+        let mut attempts = 1;
         loop {
             let present = if depends { Some(self.lent.present(self.ino).await?) } else { None };
             match attempt(present).await {
@@ -156,11 +155,11 @@ impl Recheck {
     }
 
     /// Checks a call that only the owner may make, and that changes nothing unless root makes it.
-    pub(super) async fn owner(&self, client: &Client) -> Result<(), Error> {
+    pub(super) async fn owner(&self) -> Result<(), Error> {
         let attempt = move |present: Option<Attr>| {
             std::future::ready(require(self.doubt(present.as_ref()).is_none_or(|access| access.owns())))
         };
-        self.repeat((client, !self.is_root()), attempt).await
+        self.repeat(!self.is_root(), attempt).await
     }
 
     pub(super) async fn set_attr(&self, client: &Client, changes: AttrChanges) -> Result<Attr, Error> {
@@ -173,7 +172,7 @@ impl Recheck {
             };
             client.setattr_checked(self.ino, changes, present.as_ref().map(Ownership::of)).await
         };
-        self.repeat((client, needs_owner || changes.uid.or(changes.gid).is_some()), attempt).await
+        self.repeat(needs_owner || changes.uid.or(changes.gid).is_some(), attempt).await
     }
 
     /// The changes that the kernel would have requested with the present attributes.
@@ -237,7 +236,7 @@ impl Recheck {
             }
             set
         };
-        self.repeat((client, !self.is_root() && (is_acl || name.starts_with(b"user."))), attempt).await
+        self.repeat(!self.is_root() && (is_acl || name.starts_with(b"user.")), attempt).await
     }
 
     /// Makes a hard link to the inode.
@@ -252,7 +251,7 @@ impl Recheck {
             }
             client.link_checked(self.ino, (parent, name.clone()), present.as_ref().map(Ownership::of)).await
         };
-        self.repeat((client, !self.is_root()), attempt).await
+        self.repeat(!self.is_root(), attempt).await
     }
 }
 

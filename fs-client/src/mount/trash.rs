@@ -1,32 +1,21 @@
-//! The trash in the mount: the attributes for its rules, and the entries that change without the kernel's knowledge.
+//! The attributes for the rules of the trash.
 //!
 //! | attribute of a directory | |
 //! |---|---|
 //! | `user.brickyard.trash` | the rule for files that lose their last link in or below it: `30d`, `30d min-age 5m`, `off`. Without one it inherits the parent's. Root sets it. |
 //! | `user.brickyard.trash.all` | for root: all directories that have a rule, one JSON object a line |
-//!
-//! 1. On an exclusive mount the kernel caches entries and directories, because only it changes them. The namespace
-//!    changes those in a trash, so the kernel does not cache them (`names_in_a_trash_are_not_remembered`).
-
-use std::collections::HashSet;
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use wire::id::Ino;
-use wire::meta::{TRASH_NAME, TrashRule, TrashSetting};
+use wire::meta::{TrashRule, TrashSetting};
 use wire::status::FsError;
 
 use super::json::{Object, fitting};
 use crate::client::Client;
 use crate::error::Error;
-use crate::locked;
 
 const RULE: &[u8] = b"user.brickyard.trash";
 const ALL: &[u8] = b"user.brickyard.trash.all";
-/// The limit on remembered trash directories. A forgotten one is added again when the kernel next resolves a path
-/// through it.
-const MOST_KNOWN: usize = 1 << 16;
 
 /// Whether an attribute is one of this module's.
 pub(super) fn is_own(attribute: &[u8]) -> bool {
@@ -76,35 +65,6 @@ fn lines(trashes: &[TrashSetting]) -> String {
         let path: &[u8] = if path.is_empty() { b"/" } else { path };
         Object::default().with("inode", dir.0).with_name("path", path).with("trash", rule.to_string())
     }))
-}
-
-/// The trash directories that the kernel has looked up.
-#[derive(Debug, Default)]
-pub(super) struct InTrash {
-    any: AtomicBool,
-    dirs: Mutex<HashSet<Ino>>,
-}
-
-impl InTrash {
-    /// Whether a directory is a trash or in one.
-    pub(super) fn has(&self, dir: Ino) -> bool {
-        self.any.load(Ordering::Relaxed) && locked(&self.dirs).contains(&dir)
-    }
-
-    /// Whether an entry is a trash or is in one.
-    pub(super) fn has_name(&self, parent: Ino, name: &[u8]) -> bool {
-        name == TRASH_NAME || self.has(parent)
-    }
-
-    /// Remembers a directory that is a trash or is in one.
-    pub(super) fn add(&self, dir: Ino) {
-        let mut dirs = locked(&self.dirs);
-        if dirs.len() >= MOST_KNOWN {
-            dirs.clear();
-        }
-        dirs.insert(dir);
-        self.any.store(true, Ordering::Relaxed);
-    }
 }
 
 #[cfg(test)]

@@ -16,7 +16,6 @@ use super::Client;
 use crate::client::file::{ContentToken, File, Inode, OpenOptions};
 use crate::client::lease::guards;
 use crate::client::rpc::Answer;
-use crate::config::Sharing;
 use crate::error::Error;
 
 /// How the caller has found a file.
@@ -106,10 +105,7 @@ impl Client {
 
     /// The attributes and the data version of a file that no other client writes, if its links are known too.
     fn own_state(&self, inode: &Inode) -> Option<(Attr, DataVersion)> {
-        let known = self.namespace().known_inode(inode.ino);
-        let state = inode.state();
-        let is_held_open = self.sharing() == Sharing::Sole && state.handles > 0;
-        Some((known.or_else(|| is_held_open.then(|| state.latest.clone()))?, state.stored.versions.data))
+        Some((self.namespace().known_inode(inode.ino)?, inode.state().stored.versions.data))
     }
 
     async fn open_at_namespace(

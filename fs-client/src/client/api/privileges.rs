@@ -70,16 +70,6 @@ impl Client {
         self.drop_bits(Some(file), file.ino(), without_privileges).await
     }
 
-    /// The mode that a truncation or a change of owner has to set, if it has bits to clear.
-    pub(crate) async fn mode_without_privileges(&self, ino: Ino) -> Result<Option<u16>, Error> {
-        let open = self.files.table.get(ino).filter(|inode| inode.state().handles > 0);
-        let attr = match open.map(|inode| inode.state().view()).or_else(|| self.known_inode(ino)) {
-            Some(attr) => attr,
-            None => self.getattr(ino).await?,
-        };
-        Ok(Some(without_privileges(attr.mode)).filter(|mode| *mode != attr.mode))
-    }
-
     /// Rule 3.
     async fn drop_bits(
         &self,

@@ -22,8 +22,6 @@ pub(crate) enum Position {
     End {
         goes_on: bool,
     },
-    /// To the end, as one of several parts that the kernel means for these offsets: see [`State::place_part`].
-    Part(u64),
     /// A mapped page goes back to its place. The kernel cannot repeat it, so it is cached even if the lease is lost.
     Page(u64),
 }
@@ -36,7 +34,7 @@ impl Position {
 
     pub(super) fn offset(self, state: &State) -> u64 {
         match self {
-            Position::At(offset) | Position::Part(offset) | Position::Page(offset) => offset,
+            Position::At(offset) | Position::Page(offset) => offset,
             Position::End { .. } => state.size(),
         }
     }
@@ -199,8 +197,7 @@ impl Client {
             if state.stored.flags.append_only && matches!(to, Position::At(_) | Position::Page(_)) {
                 return Err(FsError::NotPermitted.into());
             }
-            let offset =
-                if let Position::Part(meant) = to { state.place_part(meant, len) } else { to.offset(state) };
+            let offset = to.offset(state);
             if offset.saturating_add(len) > MAX_FILE_BYTES {
                 return Err(FsError::TooLarge.into());
             }

@@ -1,6 +1,5 @@
 //! The state of an inode that is open or has a write lease.
 
-use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
@@ -85,8 +84,6 @@ pub(crate) struct State {
     pub(super) own_mtime: Option<Timestamp>,
     /// The file has no capabilities while it has this many extended attributes.
     pub(crate) harmless_xattrs: Option<u32>,
-    /// The parts of an append that have yet to arrive.
-    pub(super) gaps: Vec<Range<u64>>,
     /// The guards under which the cached writes were made.
     pub(super) guards: Vec<Arc<Guard>>,
     pub(super) failures: Failures,
@@ -110,7 +107,6 @@ impl Inode {
             is_full: false,
             own_mtime: None,
             harmless_xattrs: None,
-            gaps: Vec::new(),
             guards: Vec::new(),
             failures: Failures::default(),
             upkeep: Upkeep::default(),
@@ -183,9 +179,6 @@ impl State {
     /// Takes the file's state from the reply to a grant or a flush.
     pub(super) fn store(&mut self, file: FileState, is_grant: bool) {
         let is_foreign = file.versions.data.0 != self.stored.versions.data.0 + u64::from(is_grant);
-        if file.versions.truncations != self.stored.versions.truncations {
-            self.gaps.clear();
-        }
         self.writeback.stored(&file);
         self.is_full = file.is_full;
         self.replace(file, is_foreign);
@@ -213,22 +206,6 @@ impl State {
             FileState { attr, inline: Some(inline), is_full: self.is_full, ..self.stored.clone() },
             false,
         );
-    }
-
-    /// Where a part of an append goes that the kernel means for the offset `meant`. The kernel sends the parts of a
-    /// direct write in parallel. A part goes to the end if the kernel's idea of the size is out of date.
-    pub(crate) fn place_part(&mut self, meant: u64, len: u64) -> u64 {
-        let end = self.size();
-        if let Some(at) = self.gaps.iter().position(|gap| gap.contains(&meant)) {
-            let gap = self.gaps.swap_remove(at);
-            let rest = [gap.start..meant, meant.saturating_add(len)..gap.end];
-            self.gaps.extend(rest.into_iter().filter(|gap| !gap.is_empty()));
-        } else if meant > end {
-            self.gaps.push(end..meant);
-        } else {
-            return end;
-        }
-        meant
     }
 
     /// Records an error for all handles.
@@ -268,21 +245,5 @@ mod tests {
         let flushed = Attr { size: 100, mtime: now, ctime: now, ..state.stored.attr.clone() };
         let view = state.view_of(&flushed);
         assert_eq!((view.size, view.ctime), (100, now));
-    }
-
-    #[test]
-    fn parts_of_an_append_go_to_their_places_in_any_order() {
-        for order in [[0, 1, 2, 3], [1, 0, 2, 3], [3, 2, 1, 0], [2, 0, 3, 1], [3, 1, 0, 2]] {
-            let inode = Inode::new(Ino(5));
-            let mut state = inode.state();
-            state.stored.attr.size = 1000;
-            for part in order {
-                let meant = 1000 + part * 100;
-                assert_eq!(state.place_part(meant, 100), meant, "{order:?}");
-                state.writeback.write(meant, &[1; 100], Timestamp::now());
-            }
-            assert!(state.gaps.is_empty(), "{order:?}: {:?}", state.gaps);
-            assert_eq!(state.place_part(1300, 100), 1400);
-        }
     }
 }

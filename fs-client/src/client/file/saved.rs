@@ -144,7 +144,6 @@ impl Inode {
             writeback: _,
             is_restructuring: _,
             is_inline_declined: _,
-            gaps: _,
             guards: _,
             upkeep: _,
             // These belong to caches.

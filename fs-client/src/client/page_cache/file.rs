@@ -20,7 +20,6 @@ use super::view::{Change, KernelView, Purge};
 use super::{Kernel, POLL_PERIOD, Probe, page_start};
 use crate::client::api::{Client, Reader};
 use crate::client::file::{Content, File, Inode};
-use crate::config::Sharing;
 use crate::error::Error;
 use crate::locked;
 
@@ -80,10 +79,6 @@ impl CachedFile {
 
     pub(super) fn view(&self) -> MutexGuard<'_, KernelView> {
         locked(&self.view)
-    }
-
-    fn is_shared(&self) -> bool {
-        self.client.sharing() == Sharing::Shared
     }
 
     /// Runs work that blocks in the kernel.
@@ -206,7 +201,7 @@ impl CachedFile {
             let mut view = self.view();
             view.show(size) && (may_shrink || !view.would_shrink(size, progress))
         };
-        if !is_allowed && self.is_shared() {
+        if !is_allowed {
             self.kernel.void_replies(self.inode.ino);
         }
     }
@@ -215,13 +210,7 @@ impl CachedFile {
     pub(crate) fn try_show(&self, size: u64) -> bool {
         let (foreign_writes, progress) = (self.foreign_writes(size), self.inode.state().progress());
         let mut view = self.view();
-        if self.is_shared() {
-            return view.reaches(size, foreign_writes)
-                && !view.would_shrink(size, progress)
-                && view.show(size);
-        }
-        view.show(size);
-        true
+        view.reaches(size, foreign_writes) && !view.would_shrink(size, progress) && view.show(size)
     }
 
     /// Corrects the kernel's size before the reply to a `stat`, unless a write in progress prevents that.
@@ -401,12 +390,10 @@ impl CachedFile {
     pub(super) fn try_record(&self, change: Change) -> Poll<Option<Purge>> {
         let progress = self.inode.state().progress();
         let (mut view, now) = (self.view(), Instant::now());
-        if self.is_shared() && view.holds(change, now) {
+        if view.holds(change, now) {
             return Poll::Pending;
         }
-        // No page of an exclusive mount is dropped during a write, so a write through the pages keeps them right.
-        let may_be_stale = self.is_shared() || matches!(change, Change::Direct { .. });
-        Poll::Ready(view.changed(change, progress, now).filter(|_| may_be_stale))
+        Poll::Ready(view.changed(change, progress, now))
     }
 
     /// Runs that drop.
@@ -455,8 +442,6 @@ impl CachedFile {
     /// that it knows. Other clients may have written past that size.
     pub(crate) fn is_cleanup(&self, thread: u32, size: u64) -> bool {
         let sizes = self.view().sizes();
-        locked(&self.failed_writer).take_if(|writer| *writer == thread).is_some()
-            && sizes.with(size) == sizes
-            && self.is_shared()
+        locked(&self.failed_writer).take_if(|writer| *writer == thread).is_some() && sizes.with(size) == sizes
     }
 }

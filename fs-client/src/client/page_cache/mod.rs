@@ -34,11 +34,10 @@ use view::{Bounds, KernelView};
 
 use super::api::Client;
 use super::file::{ContentToken, File};
-use crate::config::Sharing;
 use crate::locked;
 use crate::timing::CHECK_PAGES_EVERY;
 
-/// The most closed files whose pages the kernel keeps for the next open, on a shared mount.
+/// The most closed files whose pages the kernel keeps for the next open.
 const MAX_CLOSED_FILES: usize = 1 << 18;
 /// The number of slots for the sizes of closed files. A file that has lost its slot has an unknown size.
 const SIZE_SLOTS: usize = 4096;
@@ -186,7 +185,7 @@ impl PageCache {
         locked(&self.table).slot(ino, Bounds::UNKNOWN);
     }
 
-    /// Counts a new handle. Returns whether the kernel of a shared mount is to keep its pages, which it never does
+    /// Counts a new handle. Returns whether the kernel is to keep its pages, which it never does
     /// without `may_keep`.
     pub(crate) fn opened(&self, file: &File, may_keep: bool) -> bool {
         let (ino, token) = (file.ino(), file.token.filter(|_| may_keep));
@@ -199,9 +198,7 @@ impl PageCache {
         }
         let is_kept = table.closed.remove(&ino).is_some_and(|closed| Some(closed) == token);
         let Slot { sizes, unapplied, .. } = *table.slot(ino, Bounds::UNKNOWN);
-        // A new file has no token.
-        let has_pages = is_kept || (self.client.sharing() == Sharing::Sole && file.token.is_some());
-        let view = KernelView::opened(file.token, has_pages, sizes, file.inode.state().progress());
+        let view = KernelView::opened(file.token, is_kept, sizes, file.inode.state().progress());
         table.open.insert(ino, (self.cached_file(file, view.after(unapplied)), 1));
         is_kept
     }
@@ -232,7 +229,7 @@ impl PageCache {
         }
         table.open.remove(&ino);
         *table.slot(ino, sizes) = Slot { ino, sizes, unapplied };
-        if let Some(token) = token.filter(|_| self.client.sharing() == Sharing::Shared) {
+        if let Some(token) = token {
             if table.closed.len() >= MAX_CLOSED_FILES {
                 table.closed.clear();
             }

@@ -400,8 +400,8 @@ mod tests {
     use wire::id::DataVersion;
     use wire::meta::Timestamp;
 
-    use crate::timing::SIZE_CHECKED_WITHIN;
     use super::*;
+    use crate::timing::SIZE_CHECKED_WITHIN;
 
     /// The content after so many grants to other clients.
     fn content(version: u64, size: u64) -> Content {

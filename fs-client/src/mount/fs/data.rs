@@ -8,7 +8,6 @@ use rustix::io::Errno;
 
 use super::{Adapter, MAX_WRITE_BYTES, after, answer_data, answer_nothing};
 use crate::client::{CachedFile, Change, FallocateMode, File, PendingChange, Position, Reader, SyncMode};
-use crate::config::Sharing;
 use crate::error::Error;
 use crate::mount::convert::errno;
 use crate::mount::kernel::{self, Reply};
@@ -73,18 +72,17 @@ impl Adapter {
         reply: Reply,
     ) {
         let (file, cached) = or_bad_handle!(reply, self.open_file(handle));
-        let to = match (how.appends, self.sharing) {
-            (false, _) => Position::At(offset),
-            (true, Sharing::Sole) if how.past_pages => Position::Part(offset),
-            // On a shared mount the kernel's file size may be stale, and no flag marks the first part of a split write.
-            (true, _) => Position::End { goes_on: may_go_on(how, data.len()) },
+        let to = match how.appends {
+            false => Position::At(offset),
+            // The kernel's file size may be stale, and no flag marks the first part of a split write.
+            true => Position::End { goes_on: may_go_on(how, data.len()) },
         };
         let drops = how.drops_privileges && self.client.is_privileged(&file);
         // The kernel does not clear capabilities for a direct write.
         let is_direct = how.past_pages || file.options().direct;
         let drops_capabilities = is_direct && self.client.may_have_capabilities(&file);
         // The kernel sends no `fsync` after a direct write.
-        let syncs = how.syncs && is_direct && file.options().sync == SyncMode::None;
+        let syncs = (how.syncs || self.syncs_writes) && is_direct && file.options().sync == SyncMode::None;
         // One request is far below 4 GiB.
         let (count, end) = (data.len() as u32, offset + data.len() as u64);
         // Returns what a successful write has to wait for.

@@ -65,7 +65,7 @@ impl Adapter {
         let recheck = self.recheck(caller, ino);
         self.spawn(reply, |client, reply| async move {
             if wanted.is_some() {
-                or_reply!(reply, recheck.owner(&client).await);
+                or_reply!(reply, recheck.owner().await);
             }
             let flags = or_reply!(reply, client.flags(ino).await);
             match wanted {

@@ -10,7 +10,6 @@ use wire::id::Ino;
 use wire::meta::{Attr, MAX_NAME_BYTES, NewInode};
 
 use super::by_name::ByName;
-use super::caching::Validity;
 use super::changes::{self, WatchHandle};
 use super::convert::{self, errno, name};
 use super::dir::DirHandle;
@@ -23,13 +22,12 @@ use super::lookups::{Caller, Lookups};
 use super::recheck::Recheck;
 use super::removed::Removed;
 use super::root::Root;
-use super::same_call::SameCall;
 use super::sqlite::SharedMemoryFiles;
-use super::trash::{self, InTrash};
+use super::trash;
 use super::volume::{self, ControlHandle};
 use crate::client::guards::{Scope, inherit};
 use crate::client::{Client, File, PageCache, PendingChange, is_virtual};
-use crate::config::Sharing;
+use crate::config::{MountConfig, Sharing};
 use crate::error::Error;
 
 /// Largest request of the kernel, in bytes.
@@ -48,14 +46,11 @@ pub(crate) struct Adapter {
     pub(super) client: Client,
     /// The mount's root directory.
     pub(super) root: Root,
-    sharing: Sharing,
+    /// See [`MountConfig::sync`].
+    syncs_writes: bool,
     /// See [`Handler::begin`].
     maps_direct: AtomicBool,
-    valid: Validity,
     pub(super) lent: Arc<Lent>,
-    in_trash: Arc<InTrash>,
-    /// The last lookup of each thread, with [`Client::changes`] before it.
-    same_call: Arc<SameCall<(Attr, u64)>>,
     by_name: Arc<ByName>,
     lookups: Arc<Lookups>,
     removed: Arc<Removed>,
@@ -142,11 +137,9 @@ fn answer_data(reply: Reply, result: Result<Bytes, Error>) {
 }
 
 impl Adapter {
-    /// `takes_delegations`: see [`MountConfig::dir_sync`](crate::MountConfig::dir_sync).
-    pub(crate) fn new(client: Client, root: Root, takes_delegations: bool) -> Self {
-        let sharing = client.sharing();
+    pub(crate) fn new(client: Client, root: Root, config: &MountConfig) -> Self {
         let (interrupts, kernel) = (Arc::<Interrupts>::default(), Arc::new(KernelPages::new(root)));
-        client.take_leases(takes_delegations);
+        client.take_leases(config.takes_delegations(client.sharing()));
         let (pages, lookups) =
             (Arc::new(PageCache::new(client.clone(), kernel.clone())), Arc::<Lookups>::default());
         Self {
@@ -155,11 +148,8 @@ impl Adapter {
             kernel,
             client,
             root,
-            sharing,
+            syncs_writes: config.sync,
             maps_direct: AtomicBool::new(false),
-            valid: Validity::new(sharing),
-            in_trash: Arc::default(),
-            same_call: Arc::default(),
             by_name: Arc::default(),
             lookups,
             removed: Arc::default(),
@@ -184,13 +174,8 @@ impl Adapter {
         InitOptions {
             max_write: MAX_WRITE_BYTES,
             max_background: max_background.max(64),
-            // The kernel then asks before each read. On an exclusive mount it would only drop pages that it has just
-            // written, and a page that is reread during its write comes back old.
-            drops_pages: self.sharing == Sharing::Shared,
             // On an exclusive mount the kernel sees all lock holders.
-            asks_for_locks: self.sharing == Sharing::Shared,
-            // A shared mount holds a write back in the request for the capabilities.
-            drops_privileges: self.sharing == Sharing::Sole,
+            asks_for_locks: self.client.sharing() == Sharing::Shared,
             threads: threads.max(1),
         }
     }
@@ -213,14 +198,9 @@ impl Adapter {
         wire::eager::start(runtime, inherit(work(self.client.clone(), reply)));
     }
 
-    /// Whether a change by this user may have to clear privileges that the kernel does not know of, or leaves to the
-    /// mount.
+    /// Whether a change by this user may have to clear privileges that the kernel does not know of.
     fn may_miss_privileges(&self, uid: u32, file: &File) -> bool {
-        uid != 0
-            && match self.sharing {
-                Sharing::Shared => self.client.may_have_privileges(file),
-                Sharing::Sole => self.client.is_privileged(file),
-            }
+        uid != 0 && self.client.may_have_privileges(file)
     }
 
     /// Runs a request that changes a file's content. It first clears any privileges of `file` that the kernel may miss.
@@ -243,22 +223,17 @@ impl Adapter {
         Recheck { lent: self.lent.clone(), caller, ino }
     }
 
-    /// How long the kernel may cache an inode's entries and attributes.
-    fn valid(&self, ino: Ino) -> Validity {
-        if self.in_trash.has(ino) { Validity::NONE } else { self.valid }
-    }
-
     /// Runs a request that replies with a directory entry.
     pub(super) fn spawn_entry<F>(&self, reply: Reply, work: impl FnOnce(Client) -> F)
     where
         F: Future<Output = Result<Attr, Error>> + Send + 'static,
     {
-        let (lent, valid) = (self.lent.clone(), self.valid);
+        let lent = self.lent.clone();
         self.spawn(reply, |client, reply| {
             let found = work(client);
             async move {
                 let attr = or_reply!(reply, found.await);
-                lent.reply_entry(reply, valid, &attr);
+                lent.reply_entry(reply, &attr);
             }
         });
     }
@@ -288,7 +263,7 @@ impl Handler for Adapter {
     fn begin(&self, kernel: Notifier, maps_direct: bool, invalidates: bool) {
         self.maps_direct.store(maps_direct, Ordering::Relaxed);
         self.kernel.notifier.get_or_init(|| kernel.clone());
-        if invalidates && self.sharing == Sharing::Shared {
+        if invalidates {
             let (pages, lent, mut ending) = (self.pages.clone(), self.lent.clone(), self.ending.subscribe());
             self.client.runtime().spawn(async move {
                 tokio::select! {
@@ -297,8 +272,6 @@ impl Handler for Adapter {
                     _ = ending.wait_for(|is_ending| *is_ending) => {}
                 }
             });
-        }
-        if invalidates {
             self.lent.begin(kernel);
         }
     }
@@ -329,15 +302,6 @@ impl Adapter {
     fn dispatch(&self, request: &Request<'_>, reply: Reply) {
         use Operation as O;
         let ino = self.ino(request.node);
-        let asks = matches!(request.operation, O::GetAttr { .. } | O::StatX).then_some(ino);
-        if let Some((attr, changes)) = self.same_call.take(request.pid, asks)
-            && self.client.changes() == changes
-            && !self.client.is_in_use(ino)
-            && self.lent.is_open(ino)
-            && self.lent.has_rights(&attr)
-        {
-            return self.lent.reply_attr(reply, self.attr_reply(request.pid, ino, &request.operation), &attr);
-        }
         if let Some(dir) = changes::watched(request.node) {
             return self.watch(dir, request, reply);
         }

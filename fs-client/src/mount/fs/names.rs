@@ -1,5 +1,7 @@
 //! Requests about directory entries and attributes.
 
+use std::time::Duration;
+
 use rustix::fs::RenameFlags;
 use rustix::io::Errno;
 use wire::id::Ino;
@@ -10,7 +12,6 @@ use super::{Adapter, after, snapshots};
 use crate::client::is_virtual;
 use crate::config::Sharing;
 use crate::error::Error;
-use crate::mount::caching::Validity;
 use crate::mount::convert::{self, errno, name};
 use crate::mount::kernel::{Listing, Operation, Reply, Request, SetAttr};
 use crate::mount::lent::{AttrReply, ReplyKind};
@@ -20,9 +21,9 @@ use crate::mount::{changes, sqlite, volume};
 const STICKY: u16 = 0o1000;
 
 impl Adapter {
-    pub(super) fn attr_reply(&self, thread: u32, ino: Ino, asked: &Operation<'_>) -> AttrReply {
+    fn attr_reply(&self, thread: u32, asked: &Operation<'_>) -> AttrReply {
         let (is_extended, is_own) = (matches!(asked, Operation::StatX), self.kernel.is_own_thread(thread));
-        AttrReply { valid: self.valid(ino), is_extended, is_own }
+        AttrReply { is_extended, is_own }
     }
 
     /// Has the loans follow a request, if it changes directory entries.
@@ -47,7 +48,7 @@ impl Adapter {
 
     /// Whether another client could change an entry so that the kernel would have rejected this caller.
     fn needs_recheck(&self, caller: Caller) -> bool {
-        self.sharing == Sharing::Shared && caller.uid != 0
+        caller.uid != 0
     }
 
     fn kernel_check(
@@ -73,8 +74,6 @@ impl Adapter {
 
     fn look_up_entry(&self, caller: Caller, (parent, entry): (Ino, &[u8]), reply: Reply) {
         let (is_watch, thread) = (changes::is_watch(entry), caller.thread);
-        let trash = self.in_trash.has_name(parent, entry).then(|| self.in_trash.clone());
-        let valid = if trash.is_some() { Validity::NONE } else { self.valid };
         let pending = match self.needs_recheck(caller) {
             true => self.lookups.begin(caller, (parent, entry)),
             false => PendingLookup::default(),
@@ -88,22 +87,20 @@ impl Adapter {
             shared_memory.iter().for_each(|(files, open)| files.add(ino, open));
         };
         if !is_watch
-            && trash.is_none()
             && let Some(found) = self.client.known_name(parent, &entry)
             && found.as_ref().is_none_or(|attr| self.lent.has_rights(attr))
         {
             found.iter().for_each(|attr| note(attr.ino));
-            return self.lent.reply_lookup((reply, &pending), valid, (parent, &entry), found.as_ref());
+            return self.lent.reply_lookup(reply, &pending, (parent, &entry), found.as_ref());
         }
-        let (lent, same_call) = (self.lent.clone(), self.same_call.clone());
+        let lent = self.lent.clone();
         self.spawn(reply, |client, reply| async move {
             if is_watch {
                 return match changes::lookup(&client, parent, entry).await {
-                    Ok(attr) => lent.reply_entry(reply, valid, &attr),
+                    Ok(attr) => lent.reply_entry(reply, &attr),
                     Err(error) => reply.error(error.errno_of_name()),
                 };
             }
-            let changes = client.changes();
             let found = match client.lookup(parent, entry.clone()).await {
                 Ok(attr) if is_virtual(attr.ino) => {
                     return snapshots::reply_entry(&client, reply, parent, attr);
@@ -117,18 +114,15 @@ impl Adapter {
             };
             if let Some(attr) = &found {
                 note(attr.ino);
-                same_call.tell(thread, attr.ino, (attr.clone(), changes));
-                trash.filter(|_| attr.kind == FileKind::Directory).inspect(|trash| trash.add(attr.ino));
                 lent.until_rights(attr).await;
             }
-            lent.reply_lookup((reply, &pending), valid, (parent, &entry), found.as_ref());
+            lent.reply_lookup(reply, &pending, (parent, &entry), found.as_ref());
         });
     }
 
     pub(super) fn getattr(&self, caller: Caller, ino: Ino, asked: &Operation<'_>, reply: Reply) {
-        let how = self.attr_reply(caller.thread, ino, asked);
-        if self.sharing == Sharing::Shared
-            && matches!(asked, Operation::GetAttr { for_itself: true })
+        let how = self.attr_reply(caller.thread, asked);
+        if matches!(asked, Operation::GetAttr { for_itself: true })
             && let Some(cached) = self.pages.get(ino)
         {
             if let Some(attr) = cached.try_start_read() {
@@ -187,10 +181,6 @@ impl Adapter {
     pub(super) fn rmdir(&self, caller: Caller, parent: Ino, entry: &[u8], reply: Reply) {
         let checked = self.kernel_check(caller, (parent, entry), None);
         let entry = or_reply!(reply, name(entry));
-        if self.sharing == Sharing::Sole {
-            // The kernel keeps the removed directory's attributes itself.
-            return self.spawn_nothing(reply, |client| async move { client.rmdir(parent, entry).await });
-        }
         // The entry is usually cached, because the kernel has just looked it up.
         let known = self.client.known_name(parent, &entry).flatten();
         let removed = self.removed.clone();
@@ -206,9 +196,9 @@ impl Adapter {
     }
 
     pub(super) fn setattr(&self, caller: Caller, ino: Ino, set: SetAttr, reply: Reply) {
-        let SetAttr { mode, uid: owner, gid, size, atime, mtime, handle, drops_privileges } = set;
+        let SetAttr { mode, uid: owner, gid, size, atime, mtime, handle } = set;
         let file = handle.and_then(|handle| self.files.get(handle)).filter(|_| size.is_some());
-        let mut changes = AttrChanges {
+        let changes = AttrChanges {
             mode: mode.map(|mode| (mode & 0o7777) as u16),
             uid: owner,
             gid,
@@ -216,15 +206,12 @@ impl Adapter {
             atime: atime.map(convert::set_time),
             mtime: mtime.map(convert::set_time),
         };
-        let (sharing, valid, pages) = (self.sharing, self.valid(ino), self.pages.clone());
+        let pages = self.pages.clone();
         let cleans_up =
             size.zip(pages.get(ino)).is_some_and(|(size, file)| file.is_cleanup(caller.thread, size));
         let (lent, recheck) = (self.lent.clone(), self.recheck(caller, ino));
         self.spawn_change((caller.uid, file.clone()), reply, move |client, reply| async move {
-            if drops_privileges && changes.mode.is_none() {
-                changes.mode = or_reply!(reply, client.mode_without_privileges(ino).await);
-            }
-            let done = match (sharing, file) {
+            let done = match (client.sharing(), file) {
                 _ if cleans_up => client.getattr(ino).await,
                 (Sharing::Sole, _) => client.setattr_behind(ino, changes).await,
                 (Sharing::Shared, Some(file)) => client.setattr_through(&file, changes).await,
@@ -234,7 +221,7 @@ impl Adapter {
             let change = pages.show_unchecked(&attr, size.is_some() && !cleans_up);
             let answer = move || {
                 lent.note(&attr, ReplyKind::Set);
-                reply.attr(valid.of(attr.kind), &attr);
+                reply.attr(Duration::ZERO, &attr);
             };
             after(change, answer).await;
         });
@@ -280,10 +267,10 @@ impl Adapter {
 
     pub(super) fn readdir(&self, handle: u64, offset: u64, size: u32, with_attrs: bool, reply: Reply) {
         let dir = or_bad_handle!(reply, self.dirs.get(handle));
-        let (valid, in_trash, lent) = (self.valid(dir.ino), self.in_trash.clone(), self.lent.clone());
+        let lent = self.lent.clone();
         // A removal from a sticky directory is quicker if its thread has looked the entry up.
         let is_sticky = || self.client.known_inode(dir.ino).is_some_and(|attr| attr.mode & STICKY != 0);
-        let offers = with_attrs && !(self.sharing == Sharing::Shared && is_sticky());
+        let offers = with_attrs && !is_sticky();
         self.spawn(reply, |client, reply| async move {
             let (mut listing, mut offer) = (Listing::new(size), lent.offer());
             let listed = dir.list(&client, offset, |line| {
@@ -292,10 +279,9 @@ impl Adapter {
                 if !with_attrs {
                     return listing.add(line.ino.0, line.position, kind, line.name);
                 }
-                let needs_lookup =
-                    in_trash.has_name(dir.ino, line.name) || sqlite::is_shared_memory(line.name);
+                let needs_lookup = sqlite::is_shared_memory(line.name);
                 let entry = line.entry.filter(|_| offers && !needs_lookup);
-                let known = || offer.listed((dir.ino, &entry?.name), line.ino, valid);
+                let known = || offer.listed((dir.ino, &entry?.name), line.ino);
                 listing.add_with((line.ino.0, line.position), (kind, line.name), known)
             });
             match listed.await {

@@ -7,14 +7,13 @@ use std::sync::atomic::Ordering;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 use wire::id::{Ino, LockOwner};
-use wire::meta::{Access, FileKind, LockKind, LockRange, NewInode};
+use wire::meta::{Access, LockKind, LockRange, NewInode};
 use wire::status::FsError;
 
 use super::Adapter;
 use crate::client::{Borrower, Client, Created, File, Found, PageCache};
-use crate::config::Sharing;
 use crate::error::Error;
-use crate::mount::caching::{Validity, may_stream, open_flags};
+use crate::mount::caching::CachePolicy;
 use crate::mount::convert::{self, errno, name};
 use crate::mount::handles::Handles;
 use crate::mount::kernel::{OPEN_DIRECT, OPEN_KEEP_CACHE, OpenFlags, Reply};
@@ -30,32 +29,21 @@ struct Opener {
     files: Arc<Handles<File>>,
     pages: Arc<PageCache>,
     lent: Arc<Lent>,
-    valid: Validity,
-    /// The mount's sharing, and whether the kernel can map a file that is read past its pages.
-    caching: (Sharing, bool),
-    is_mappable_for_writing: bool,
+    policy: CachePolicy,
 }
 
 impl Opener {
     /// Decides how the kernel caches a new handle, and numbers the handle.
     fn register(&self, file: Arc<File>) -> (u64, OpenFlags) {
-        let mut flags = open_flags(file.options(), self.caching);
-        let is_kept = self.pages.opened(&file, !self.is_mappable_for_writing && !file.options().direct);
-        if self.caching.0 == Sharing::Sole {
-            return (self.files.insert(file), flags);
-        }
-        if self.is_mappable_for_writing {
+        let CachePolicy { can_map_direct, is_mappable_for_writing } = self.policy;
+        let mut flags = self.policy.open_flags(file.options());
+        let is_kept = self.pages.opened(&file, !is_mappable_for_writing && !file.options().direct);
+        if is_mappable_for_writing {
             file.hash_pages();
         } else if is_kept {
             flags |= OPEN_KEEP_CACHE;
-        } else if may_stream(self.caching) && self.client.make_stream(&file) {
+        } else if can_map_direct && self.client.make_stream(&file) {
             flags = OPEN_DIRECT;
-        }
-        // The kernel would copy an append into its pages at its own size, where readers could see it. An older kernel
-        // cannot map a handle that bypasses them.
-        if file.options().append && file.options().write && (self.caching.1 || !self.is_mappable_for_writing)
-        {
-            flags |= OPEN_DIRECT;
         }
         (self.files.insert(file), flags)
     }
@@ -72,14 +60,14 @@ impl Opener {
     }
 
     fn created(&self, Created { file, attr, .. }: Created, reply: Reply) {
-        let is_write_only = file.options().write && !self.is_mappable_for_writing;
-        // The next `open` on a shared mount drops the written pages anyway, and clearing them is costly.
-        let direct = is_write_only && may_stream(self.caching);
+        let is_write_only = file.options().write && !self.policy.is_mappable_for_writing;
+        // The next `open` drops the written pages anyway, and clearing them is costly.
+        let direct = is_write_only && self.policy.can_map_direct;
         self.pages.show(&attr);
         self.lent.note(&attr, ReplyKind::ByName);
         let (handle, flags) = self.register(file);
         let flags = if direct { flags | OPEN_DIRECT } else { flags };
-        if !reply.created(&attr, (self.valid.names, self.valid.of(FileKind::File)), handle, flags) {
+        if !reply.created(&attr, handle, flags) {
             self.unregister(handle);
         }
     }
@@ -111,17 +99,17 @@ impl Adapter {
             files: self.files.clone(),
             pages: self.pages.clone(),
             lent: self.lent.clone(),
-            valid: self.valid,
-            caching: (self.sharing, self.maps_direct.load(Ordering::Relaxed)),
-            is_mappable_for_writing: OFlags::from_bits_retain(flags) & OFlags::RWMODE == OFlags::RDWR,
+            policy: CachePolicy {
+                can_map_direct: self.maps_direct.load(Ordering::Relaxed),
+                is_mappable_for_writing: OFlags::from_bits_retain(flags) & OFlags::RWMODE == OFlags::RDWR,
+            },
         }
     }
 
     pub(super) fn open(&self, thread: u32, ino: Ino, flags: u32, reply: Reply) {
         let (opener, options) = (self.opener(flags), convert::open_options(flags));
-        let is_shared = self.sharing == Sharing::Shared;
-        let access = if flags & FMODE_EXEC != 0 && is_shared { Access::Execute } else { options.access() };
-        let is_claimed = is_shared && options.write && self.shared_memory.has(ino);
+        let access = if flags & FMODE_EXEC != 0 { Access::Execute } else { options.access() };
+        let is_claimed = options.write && self.shared_memory.has(ino);
         if access == Access::Read
             && !options.truncate
             && let Some(file) = self.client.try_open(access, ino, options)
@@ -134,7 +122,7 @@ impl Adapter {
             if is_claimed && let Err(number) = opener.claim(&file).await {
                 return reply.error(number);
             }
-            if is_shared && options.write && !client.has_no_xattrs(ino) {
+            if options.write && !client.has_no_xattrs(ino) {
                 Box::pin(writers::announce_on_request(&client, &file, ino)).await;
             }
             opener.opened(file, reply);
@@ -142,10 +130,9 @@ impl Adapter {
     }
 
     pub(super) fn create(&self, parent: Ino, entry: &[u8], new: NewInode, flags: u32, reply: Reply) {
-        let is_claimed = self.sharing == Sharing::Shared && sqlite::is_shared_memory(entry);
+        let is_claimed = sqlite::is_shared_memory(entry);
         // Checked first, because the creation releases the directory's lease.
-        let may_be_asked = self.sharing == Sharing::Shared
-            && writers::is_configuration(entry)
+        let may_be_asked = writers::is_configuration(entry)
             && self.client.known_inode(parent).is_none_or(|dir| dir.xattrs > 0);
         let entry = or_reply!(reply, name(entry));
         let exclusive = OFlags::from_bits_retain(flags).contains(OFlags::EXCL);

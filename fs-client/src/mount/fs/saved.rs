@@ -7,6 +7,7 @@ use wire::id::Ino;
 
 use super::Adapter;
 use crate::client::{Client, Contact, Frozen, InUse, SavedClient, is_virtual};
+use crate::config::MountConfig;
 use crate::mount::changes::{self, SavedWatch, WatchHandle};
 use crate::mount::dir::{DirHandle, SavedDir};
 use crate::mount::guards::{self, SavedTrees};
@@ -67,20 +68,16 @@ impl Adapter {
             shared_memory,
             // The successor has these from its options and from the connection.
             client: _,
-            sharing: _,
+            syncs_writes: _,
             maps_direct: _,
-            valid: _,
             ending: _,
             interrupts: _,
             handovers: _,
-            // Only an exclusive mount depends on it.
-            in_trash: _,
             // Without it, the kernel repeats its lookups.
             lookups: _,
             // All loans have ended.
             lent: _,
             // Caches.
-            same_call: _,
             pages: _,
             kernel: _,
         } = self;
@@ -107,7 +104,7 @@ impl Adapter {
     pub(in crate::mount) async fn restore(
         (saved, attachments): (SavedAdapter, &Attachments),
         contact: Contact,
-        takes_delegations: bool,
+        config: &MountConfig,
         deadline: tokio::time::Instant,
     ) -> Result<Adapter, HandoverError> {
         let SavedAdapter {
@@ -123,7 +120,7 @@ impl Adapter {
             shared_memory,
         } = saved;
         let (client, in_use) = Client::restore(contact, client, attachments, deadline).await?;
-        let adapter = Adapter::new(client.clone(), root, takes_delegations);
+        let adapter = Adapter::new(client.clone(), root, config);
         adapter.lent.inherit();
         adapter.files.restore(files, |index| entry(&in_use.files, index).cloned())?;
         // The pages of a snapshot's file need no care.

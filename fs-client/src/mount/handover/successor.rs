@@ -122,12 +122,7 @@ impl Predecessor {
             return Err(HandoverError::invalid(format!("the state has format {format}")));
         }
         let until = (Instant::now() + PAUSE_LIMIT).into();
-        let restoring = Adapter::restore(
-            (adapter, &attachments),
-            contact,
-            config.takes_delegations(crate::Sharing::Shared),
-            until,
-        );
+        let restoring = Adapter::restore((adapter, &attachments), contact, config, until);
         let adapter = Arc::new(runtime.block_on(restoring)?);
         let (done, ended) = watch::channel(false);
         let server = Server::restore(

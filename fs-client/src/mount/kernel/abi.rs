@@ -71,7 +71,7 @@ pub(super) const LAST_BYTE: u64 = i64::MAX as u64;
 // The bits that mark the valid fields of `SETATTR`.
 numbers! {
     SET_MODE = 1, SET_UID = 1 << 1, SET_GID = 1 << 2, SET_SIZE = 1 << 3, SET_ATIME = 1 << 4, SET_MTIME = 1 << 5,
-    SET_HANDLE = 1 << 6, SET_ATIME_NOW = 1 << 7, SET_MTIME_NOW = 1 << 8, SET_DROPS_PRIVILEGES = 1 << 11,
+    SET_HANDLE = 1 << 6, SET_ATIME_NOW = 1 << 7, SET_MTIME_NOW = 1 << 8,
 }
 
 /// The mask of a `statx` reply: all fields of `stat`, and the birth time.

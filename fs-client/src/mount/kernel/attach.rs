@@ -58,12 +58,8 @@ pub(in crate::mount) struct InitOptions {
     pub(in crate::mount) max_write: u32,
     /// Most background requests in flight.
     pub(in crate::mount) max_background: u16,
-    /// The kernel drops a file's pages when its mtime or size changes.
-    pub(in crate::mount) drops_pages: bool,
     /// The kernel forwards lock requests instead of handling them locally.
     pub(in crate::mount) asks_for_locks: bool,
-    /// The mount clears set-ID bits, and the kernel does not ask for a file's capabilities before each write.
-    pub(in crate::mount) drops_privileges: bool,
     /// Threads that read requests.
     pub(in crate::mount) threads: usize,
 }
@@ -71,8 +67,11 @@ pub(in crate::mount) struct InitOptions {
 impl InitOptions {
     pub(super) fn flags(self) -> InitFlags {
         // Without ATOMIC_O_TRUNC the kernel truncates in a request of its own, and clears the set-user-ID bit
-        // as on other filesystems.
+        // as on other filesystems. Without HANDLE_KILLPRIV_V2 it asks for a file's capabilities before each write, and
+        // the mount can hold the write back there.
         let mut flags = InitFlags::FUSE_ASYNC_READ
+            // The kernel then asks for the attributes before each read.
+            | InitFlags::FUSE_AUTO_INVAL_DATA
             | InitFlags::FUSE_EXPORT_SUPPORT
             | InitFlags::FUSE_BIG_WRITES
             // The umask does not apply in a directory with a default ACL.
@@ -87,8 +86,6 @@ impl InitOptions {
             | InitFlags::FUSE_CACHE_SYMLINKS
             | InitFlags::FUSE_SETXATTR_EXT
             | InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP;
-        flags.set(InitFlags::FUSE_HANDLE_KILLPRIV_V2, self.drops_privileges);
-        flags.set(InitFlags::FUSE_AUTO_INVAL_DATA, self.drops_pages);
         flags.set(InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS, self.asks_for_locks);
         flags
     }

@@ -206,14 +206,9 @@ impl Reply {
 
     /// Replies to a create, and returns whether the reply was delivered.
     #[must_use]
-    pub(in crate::mount) fn created(
-        self,
-        attr: &Attr,
-        (name, valid): (Duration, Duration),
-        handle: u64,
-        flags: OpenFlags,
-    ) -> bool {
-        self.give(Output::default().entry(attr.ino.0, name, valid, attr).u64(handle).u32(flags).u32(0))
+    pub(in crate::mount) fn created(self, attr: &Attr, handle: u64, flags: OpenFlags) -> bool {
+        let uncached = Duration::ZERO;
+        self.give(Output::default().entry(attr.ino.0, uncached, uncached, attr).u64(handle).u32(flags).u32(0))
     }
 
     /// Replies with a count of bytes: written, copied, or needed for a value.
@@ -474,8 +469,9 @@ pub(super) mod tests {
         assert_eq!(words(&heard(|reply| reply.absent(second)).1), absent);
         let given = words(&heard(|reply| reply.attr(second, &attr())).1);
         assert_eq!(given, [&[1, 0, 5, 0][..], &attr_words].concat());
-        let created = heard(|reply| assert!(reply.created(&attr(), (name, valid), 5, OPEN)));
-        assert_eq!(words(&created.1), [&[7][..], &entry[1..], &[5, 0, 1, 0]].concat());
+        let created = heard(|reply| assert!(reply.created(&attr(), 5, OPEN)));
+        let uncached = words(&heard(|reply| reply.entry(7, Duration::ZERO, Duration::ZERO, &attr())).1);
+        assert_eq!(words(&created.1), [&uncached[..], &[5, 0, 1, 0]].concat());
         assert_eq!(words(&heard(|reply| assert!(reply.opened(5, OPEN))).1), [5, 0, 1, 0]);
         assert_eq!(words(&heard(|reply| reply.count(5)).1), [5, 0]);
         assert_eq!(words(&heard(|reply| reply.position(1 << 32)).1), [0, 1]);

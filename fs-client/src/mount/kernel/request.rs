@@ -40,8 +40,6 @@ pub(in crate::mount) struct SetAttr {
     pub(in crate::mount) mtime: Option<When>,
     /// Through an open file.
     pub(in crate::mount) handle: Option<u64>,
-    /// The kernel leaves it to the mount to clear the set-ID bits.
-    pub(in crate::mount) drops_privileges: bool,
 }
 
 /// The flags of one write. They override those of the open, because an open file's flags can change.
@@ -452,7 +450,6 @@ fn set_attr(mut input: Input<'_>) -> Option<SetAttr> {
         atime: when(abi::SET_ATIME, abi::SET_ATIME_NOW, atime, atime_nanos),
         mtime: when(abi::SET_MTIME, abi::SET_MTIME_NOW, mtime, mtime_nanos),
         handle: has(abi::SET_HANDLE).then_some(handle),
-        drops_privileges: has(abi::SET_DROPS_PRIVILEGES),
     })
 }
 
@@ -529,7 +526,6 @@ mod tests {
             atime: at(-1),
             mtime: at(3),
             handle: Some(9),
-            drops_privileges: false,
         };
         parsed(abi::SETATTR, set, O::SetAttr(all));
         let now = sent().n32(&[0x1b0, 0]).n64(&[0; 6]).n32(&[0; 8]);

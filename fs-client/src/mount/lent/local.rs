@@ -13,7 +13,6 @@ use wire::meta::Name;
 
 use super::Lent;
 use super::names::{Loan, Target};
-use crate::config::Sharing;
 use crate::locked;
 use crate::mount::kernel::{Observer, Reply};
 use crate::timing::LOAN_MARGIN;
@@ -121,9 +120,6 @@ impl Lent {
         entries: &[(Ino, &[u8])],
         exchanges: bool,
     ) -> Reply {
-        if self.client.sharing() != Sharing::Shared {
-            return reply;
-        }
         let (now, obstacle) = (Instant::now(), self.next_obstacle());
         let begin = |(dir, name): &(Ino, &[u8])| {
             // The handler rejects an invalid name.

@@ -15,7 +15,7 @@
 //!    kernel (`tests`: `another_mount_sees_every_change_of_what_it_has_lent`).
 //! 2. The kernel checks a directory's attributes before it uses a name in it. The mount lends and sends them only while
 //!    every lent name is right (the same test, and `hosts_races`).
-//! 3. On a shared mount a loan ends before its lease, so a stopped mount needs no action
+//! 3. A loan ends before its lease, so a stopped mount needs no action
 //!    (`a_stopped_mount_shows_nothing_stale`).
 //! 4. The kernel checks ownership without a refresh. A name is therefore right only while the kernel has the permissions
 //!    of its inode (`calls_by_path_follow_the_present_owner`).
@@ -42,7 +42,6 @@ use super::kernel::{KernelPages, Notifier};
 use super::lookups::Lookups;
 use super::root::{Root, node_of};
 use crate::client::{Borrower, Client, Cover, PageCache};
-use crate::config::Sharing;
 use crate::locked;
 use crate::timing::{LOAN_MARGIN, LOAN_OVERRUN};
 use local::Returning;
@@ -307,7 +306,7 @@ impl Borrower for Lent {
     }
 
     fn recalled(&self, ino: Ino) {
-        if self.client.sharing() == Sharing::Shared && self.pages.get(ino).is_some() {
+        if self.pages.get(ino).is_some() {
             self.recalled.add(ino);
         }
     }

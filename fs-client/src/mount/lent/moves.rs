@@ -14,7 +14,6 @@ use wire::id::Ino;
 use wire::meta::{Attr, FileKind, Name};
 
 use super::Lent;
-use crate::config::Sharing;
 use crate::mount::root::node_of;
 
 /// The longest time for which a move closes a gate.
@@ -24,7 +23,6 @@ impl Lent {
     /// Records the parent of a directory before a reply with its entry. Returns whether the kernel has it elsewhere.
     pub(in crate::mount) fn place(&self, attr: &Attr, parent: Ino) -> bool {
         attr.kind == FileKind::Directory
-            && self.client.sharing() == Sharing::Shared
             && self.shard(attr.ino).parents.insert(attr.ino, parent).is_some_and(|before| before != parent)
     }
 

@@ -16,7 +16,6 @@ use wire::id::Ino;
 use wire::meta::{Attr, FileKind};
 
 use super::Lent;
-use crate::config::Sharing;
 use crate::error::Error;
 use crate::locked;
 use crate::mount::root::node_of;
@@ -60,7 +59,7 @@ impl Lent {
             }
             !has_inode
         };
-        self.client.sharing() != Sharing::Shared || self.rights.are_applied(attr).unwrap_or_else(lacks_inode)
+        self.rights.are_applied(attr).unwrap_or_else(lacks_inode)
     }
 
     /// Rule 1. Returns when it may.

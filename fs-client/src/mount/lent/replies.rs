@@ -17,8 +17,6 @@ use wire::timing::LEASE;
 use super::names::{Loan, Target};
 use super::{AttributeLoan, Lent, ReplyKind};
 use crate::client::{Borrower, Cover};
-use crate::config::Sharing;
-use crate::mount::caching::Validity;
 use crate::mount::kernel::{Listing, Reply};
 use crate::mount::lookups::PendingLookup;
 use crate::mount::root::node_of;
@@ -29,8 +27,6 @@ use crate::timing::LOAN_MARGIN;
 const QUIET_FOR: Duration = Duration::from_millis(250);
 /// A listing leaves out an entry that stays lent for so long. Sending it again makes the kernel drop its ACLs.
 const STILL_LENT: Duration = Duration::from_millis(40);
-/// On an exclusive mount, attributes stay lent for so long after their lease. The namespace still recalls them then.
-const EXCLUSIVE_EXTENSION: Duration = Duration::from_secs(30);
 
 /// The time for which the kernel may cache a loan that ends at `until`.
 fn time_left(until: Option<Instant>) -> Duration {
@@ -50,19 +46,12 @@ impl Offer<'_> {
     /// Records attributes before their reply. Returns the end of their loan.
     fn attributes(&mut self, attr: &Attr, kind: ReplyKind) -> Option<Instant> {
         let (lent, is_file) = (self.lent, attr.kind == FileKind::File);
-        let is_shared = lent.client.sharing() == Sharing::Shared;
         // Rule 1. A writer that comes after the second check finds the loan.
         let is_at_rest = || !is_file || lent.client.is_at_rest(attr.ino);
-        let may_lend = lent.rights.note(attr, kind)
-            && is_at_rest()
-            && if is_shared {
-                !is_file || lent.pages.may_lend(attr)
-            } else {
-                attr.kind != FileKind::Directory
-            };
+        let may_lend =
+            lent.rights.note(attr, kind) && is_at_rest() && (!is_file || lent.pages.may_lend(attr));
         let (now, mut until) = (Instant::now(), None);
-        let takes = |covered: Instant| {
-            let end = if is_shared { covered } else { covered + EXCLUSIVE_EXTENSION };
+        let takes = |end: Instant| {
             let mut shard = lent.shard(attr.ino);
             if now + LOAN_MARGIN < end && lent.is_lending() && shard.is_open(attr.ino) {
                 let new = AttributeLoan { until: end, arrives_by: None, is_file };
@@ -83,9 +72,6 @@ impl Offer<'_> {
     /// Returns the end of the loan of a name, or of its absence.
     fn name(&mut self, (dir, name): (Ino, &Name), found: Option<&Attr>) -> Option<Instant> {
         let lent = self.lent;
-        if lent.client.sharing() != Sharing::Shared {
-            return None;
-        }
         let (now, clock, mut until) = (Instant::now(), lent.client.now(), None);
         let (target, is_quiet) =
             (Target::of(found), |cover: &Cover| clock.since(cover.changed_at) >= QUIET_FOR);
@@ -125,7 +111,6 @@ impl Offer<'_> {
         &mut self,
         (dir, name): (Ino, &Name),
         ino: Ino,
-        valid: Validity,
     ) -> Option<(Attr, (Duration, Duration))> {
         let name_until = self.lent.shard(dir).directories.get(&dir).and_then(|names| names.lent_until(name));
         let until = self.lent.shard(ino).attributes.get(&ino).map(|loan| loan.until);
@@ -140,11 +125,11 @@ impl Offer<'_> {
         {
             return None;
         }
-        let name_valid = valid.names.max(time_left(self.name((dir, name), Some(&attr))));
+        let name_valid = time_left(self.name((dir, name), Some(&attr)));
         if name_valid.is_zero() {
             return None;
         }
-        let attr_valid = valid.of(attr.kind).max(time_left(self.attributes(&attr, ReplyKind::ByName)));
+        let attr_valid = time_left(self.attributes(&attr, ReplyKind::ByName));
         self.lent.close_if_moved((dir, name), &attr);
         Some((attr, (name_valid, attr_valid)))
     }
@@ -188,7 +173,6 @@ impl Drop for Offer<'_> {
 /// How to answer a request for attributes.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::mount) struct AttrReply {
-    pub(in crate::mount) valid: Validity,
     /// The request is `STATX`.
     pub(in crate::mount) is_extended: bool,
     /// One of the mount's own threads has sent it. Those use no lent name, and get no loan.
@@ -201,17 +185,17 @@ impl Lent {
     }
 
     /// Replies with a directory entry, and lends nothing.
-    pub(in crate::mount) fn reply_entry(&self, reply: Reply, valid: Validity, attr: &Attr) {
+    pub(in crate::mount) fn reply_entry(&self, reply: Reply, attr: &Attr) {
         self.pages.show(attr);
         self.note(attr, ReplyKind::ByName);
-        reply.entry(node_of(attr.ino, self.root), valid.names, valid.of(attr.kind), attr);
+        reply.entry(node_of(attr.ino, self.root), Duration::ZERO, Duration::ZERO, attr);
     }
 
     /// Replies to the lookup of an entry, after [`Lent::until_rights`].
     pub(in crate::mount) fn reply_lookup(
         self: &Arc<Self>,
-        (reply, pending): (Reply, &PendingLookup),
-        valid: Validity,
+        reply: Reply,
+        pending: &PendingLookup,
         entry: (Ino, &Name),
         found: Option<&Attr>,
     ) {
@@ -228,8 +212,7 @@ impl Lent {
         };
         self.pages.show(attr);
         let until = offer.attributes(attr, ReplyKind::ByName);
-        let valid = (valid.names.max(time_left(name_until)), valid.of(attr.kind).max(time_left(until)));
-        reply.entry(node_of(attr.ino, self.root), valid.0, valid.1, attr);
+        reply.entry(node_of(attr.ino, self.root), time_left(name_until), time_left(until), attr);
     }
 
     /// Replies with attributes. The gate of a directory must have let the request pass.
@@ -241,7 +224,7 @@ impl Lent {
         } else {
             offer.attributes(attr, ReplyKind::ByNumber)
         };
-        let valid = how.valid.of(attr.kind).max(time_left(until));
+        let valid = time_left(until);
         if how.is_extended { reply.statx(valid, attr) } else { reply.attr(valid, attr) }
     }
 }
