@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use wire::timing::LEASE;
+use wire::timing::{LEASE, LEASE_AT_LEADER, LEASE_RESUMABLE, OWN_USE_REPORTED_WITHIN};
 
 /// A loan ends so long before its lease. Assumes that a thread runs within 100 ms after its reply, plus two clock ticks.
 /// Otherwise the kernel can show old names and attributes ("After a stall or a suspend").
@@ -22,9 +22,7 @@ const _: () = assert!(RENEW_BEFORE.as_millis() < LEASE.as_millis());
 /// A suspend of this length ends the leases. A shorter one cannot be told from the delay between two readings of clocks,
 /// and uses up the leader's margin.
 pub(crate) const SUSPEND_NOTICED_ABOVE: Duration = Duration::from_millis(10);
-const _: () = assert!(
-    LEASE.as_millis() + SUSPEND_NOTICED_ABOVE.as_millis() < wire::timing::LEASE_AT_LEADER.as_millis()
-);
+const _: () = assert!(LEASE.as_millis() + SUSPEND_NOTICED_ABOVE.as_millis() < LEASE_AT_LEADER.as_millis());
 
 /// Assumes that a reader checks the size within 100 ms after the reply that wakes it, plus two clock ticks. Otherwise it
 /// can see zeros in the last page of a growing file ("After a stall or a suspend").
@@ -65,3 +63,13 @@ pub(crate) const DELEGATION_USED_UNHEARD_FOR: Duration = Duration::from_secs(1);
 /// How long the client tries to cancel a failed write. Assumes that the network delivers no write later. Otherwise that
 /// write can change a snapshot ("During a failure").
 pub(crate) const WRITE_DELIVERED_WITHIN: Duration = Duration::from_secs(300);
+
+/// An inode without a lease is reported as open after once or twice this time, unless the kernel has forgotten it. The
+/// rest of [`OWN_USE_REPORTED_WITHIN`] is for the report.
+pub(crate) const HOLD_AFTER: Duration = Duration::from_millis(5);
+const _: () = assert!(10 * HOLD_AFTER.as_millis() <= OWN_USE_REPORTED_WITHIN.as_millis());
+
+/// The mount looks for held inodes after once or twice this time. Assumes that the scan ends before the leader has
+/// dropped the leases. Otherwise calls on a removed inode fail with `ESTALE` ("Loss with an error").
+pub(crate) const SCAN_EVERY: Duration = Duration::from_secs(20);
+const _: () = assert!(2 * SCAN_EVERY.as_secs() < LEASE_RESUMABLE.as_secs());

@@ -199,6 +199,7 @@ impl<'a> Txn<'a> {
         self.effects.unlocked.extend(new.unlocked);
         self.effects.recalled.extend(new.recalled);
         self.effects.changed.extend(new.changed);
+        self.effects.moves.extend(new.moves);
         self.effects.lost_chains.extend(new.lost_chains);
     }
 

@@ -232,7 +232,9 @@ fn is_long_poll(call: &MetaCall) -> bool {
             call.request,
             MetaRequest::Cluster(ClusterRequest::GetMap { wait_ms: 1.., .. })
                 | MetaRequest::Fs(
-                    FsRequest::AwaitRecall { wait_ms: 1.., .. } | FsRequest::Watch { wait_ms: 1.., .. }
+                    FsRequest::AwaitMoves(_)
+                        | FsRequest::AwaitRecall { wait_ms: 1.., .. }
+                        | FsRequest::Watch { wait_ms: 1.., .. }
                 )
         )
 }

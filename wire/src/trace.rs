@@ -13,8 +13,19 @@ const SLOW: Duration = Duration::from_secs(1);
 /// A process logs at most one slow request in this time.
 const LOG_PAUSE: Duration = Duration::from_secs(1);
 /// These operations wait for an event, or go through all data.
-const EXPECTED_SLOW: [&str; 10] =
-    ["await_lock", "await_recall", "check", "get_map", "lock", "next_map", "peer", "renew", "scrub", "watch"];
+const EXPECTED_SLOW: [&str; 11] = [
+    "await_lock",
+    "await_moves",
+    "await_recall",
+    "check",
+    "get_map",
+    "lock",
+    "next_map",
+    "peer",
+    "renew",
+    "scrub",
+    "watch",
+];
 
 /// The definition is constant, and the tests export it.
 #[allow(clippy::expect_used)]

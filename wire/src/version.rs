@@ -82,6 +82,9 @@ pub const ORDERS: u16 = 5;
 pub const SMALL_CHAINS: u16 = 5;
 /// From this cluster version on, repairs and the change journal scale with the size of the namespace.
 pub const SCALED_UPKEEP: u16 = 5;
+/// From this cluster version on, a mount reports the inodes that its kernel holds without an open file, and follows
+/// [moved directories](crate::meta::Move).
+pub const HELD_INODES: u16 = 5;
 /// From this cluster version on, a brick reports its [`DiskShare`](crate::meta::DiskShare).
 pub const DISK_SHARES: u16 = 5;
 /// From this cluster version on, an [`Ownership`](crate::meta::Ownership) can name the permission bits.

@@ -10,6 +10,7 @@
 //! 2. A restore recreates missing directories with their old permissions (`what_is_removed_comes_back`).
 //! 3. A restored tree has its empty directories (`a_restored_repository_works`).
 
+mod attributes;
 mod moves;
 mod permissions;
 mod restore;

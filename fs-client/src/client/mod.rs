@@ -20,7 +20,7 @@ mod readahead;
 mod rpc;
 mod writeback;
 
-pub(crate) use api::{CAPABILITIES, Found, Frozen, Position, Reader, SavedClient, without_privileges};
+pub(crate) use api::{CAPABILITIES, Frozen, Position, Reader, SavedClient, without_privileges};
 pub use api::{Client, Created, DirPage, FallocateMode, LockList, Worker};
 pub(crate) use file::InUse;
 pub use file::{File, Lock, OpenOptions, SyncMode};

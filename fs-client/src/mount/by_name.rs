@@ -1,7 +1,5 @@
-//! The inode that each thread looked up last. The thread may open it even if another file has replaced it since. The
-//! kernel repeats a stale lookup only once, which is not enough for a file that is replaced continually.
-//!
-//! 1. A thread that removes an entry loses its record (`layers::files_are_found_by_their_handles`).
+//! The inode that each thread looked up last. Unless the name is lent, a removal or a rename has just looked up the inode
+//! that loses a link.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -39,10 +37,5 @@ impl ByName {
     pub(super) fn save(&self) -> Vec<(u32, Ino)> {
         let inodes = self.0.iter().map(|place| Ino(place.load(Ordering::Relaxed)));
         (0..).zip(inodes).filter(|(_, ino)| ino.0 != 0).collect()
-    }
-
-    /// Whether the thread's last lookup found `ino`.
-    pub(super) fn has_found(&self, thread: u32, ino: Ino) -> bool {
-        self.place(thread).load(Ordering::Relaxed) == ino.0
     }
 }

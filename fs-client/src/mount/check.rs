@@ -21,6 +21,18 @@ pub(crate) struct MountPoint {
     device: String,
 }
 
+/// Recent kernels can abort a mount because of one late reply, and a wait for a lock or a watch has no time limit.
+pub(crate) fn warn_of_request_timeout() {
+    for setting in ["default_request_timeout", "max_request_timeout"] {
+        if std::fs::read(format!("/proc/sys/fs/fuse/{setting}")).is_ok_and(|value| value.trim_ascii() != b"0")
+        {
+            tracing::warn!(
+                "fs.fuse.{setting} is set, so a long wait for a lock or a server ends this mount; set it to 0 and mount again"
+            );
+        }
+    }
+}
+
 /// The absolute path. It does not access the last component, which may be a mount that hangs.
 fn absolute(path: &Path) -> io::Result<PathBuf> {
     match (path.parent(), path.file_name()) {

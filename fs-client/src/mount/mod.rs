@@ -16,21 +16,24 @@ mod guards;
 mod handles;
 pub mod handover;
 mod handover_attributes;
+mod held;
 mod json;
 mod kernel;
 mod lent;
+mod lmdb;
 mod lock_attributes;
+mod lock_order;
 mod lookups;
 mod process;
 mod quota_attributes;
 mod recheck;
-mod removed;
 mod rollback_attribute;
 mod root;
 mod sqlite;
 mod table;
 mod trash;
 mod unprivileged;
+mod usage;
 mod version_attribute;
 pub mod volume;
 mod writers;
@@ -41,7 +44,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join};
 use rustix::mount::{MountFlags, UnmountFlags};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
@@ -77,7 +80,7 @@ pub struct Mount {
     _watcher: Watcher,
 }
 
-/// The task that handles interrupted requests. Dropping this stops it.
+/// The task that handles interrupted requests, and follows what the kernel holds. Dropping this stops it.
 #[derive(Debug)]
 struct Watcher(AbortHandle);
 
@@ -148,6 +151,7 @@ impl Mount {
         let (point, server) =
             blocking(mountpoint, move || begin(handler, &path, &config, &contexts, done)).await??;
         point.set_readahead(readahead);
+        check::warn_of_request_timeout();
         tracing::info!(mountpoint = %point.path.display(), device = point.device(), "mounted");
         Ok(Mount::of_parts((adapter, server), point, ended, stop_timeout))
     }
@@ -160,7 +164,8 @@ impl Mount {
     ) -> Mount {
         let (client, watched) = (adapter.client.clone(), point.clone());
         client.follow_mount(move || !watched.is_attached());
-        let watcher = Watcher(client.runtime().spawn(adapter.interrupts().clone().watch()).abort_handle());
+        let upkeep = join(adapter.interrupts().clone().watch(), adapter.lent.clone().follow_holders());
+        let watcher = Watcher(client.runtime().spawn(upkeep).abort_handle());
         let is_handed_over = AtomicBool::new(false);
         Mount { client, point, stop_timeout, adapter, server, is_handed_over, ended, _watcher: watcher }
     }

@@ -3,6 +3,12 @@
 //! This reads `status` and never `stat`. Reading `stat` waits for an `execve` in progress, which may itself wait for
 //! this mount to answer a `FLUSH`.
 
+/// A file of a thread. `None` if the thread has ended. The names of programs and cgroups need not be UTF-8, and the kernel
+/// cuts that of a program even within a character.
+pub(super) fn read(thread: u32, file: &str) -> Option<String> {
+    Some(String::from_utf8_lossy(&std::fs::read(format!("/proc/{thread}/{file}")).ok()?).into_owned())
+}
+
 /// A process and its relatives, in the process numbers of the mount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -15,8 +21,7 @@ pub(super) struct Process {
 impl Process {
     /// The process that a thread belongs to. `None` if it has ended.
     pub(super) fn of(thread: u32) -> Option<Process> {
-        // The first line has the program's name, which need not be UTF-8.
-        parse(&String::from_utf8_lossy(&std::fs::read(format!("/proc/{thread}/status")).ok()?))
+        parse(&read(thread, "status")?)
     }
 
     /// All processes.
@@ -34,27 +39,23 @@ impl Process {
 
     /// Its path in the cgroup v2 hierarchy.
     pub(super) fn cgroup(self) -> Option<std::path::PathBuf> {
-        let text = std::fs::read_to_string(format!("/proc/{}/cgroup", self.pid)).ok()?;
+        let text = read(self.pid, "cgroup")?;
         text.lines().find_map(|line| line.strip_prefix("0::")).map(Into::into)
     }
 }
 
 /// The supplementary groups of a thread. `None` if it has ended, or acts for another user than `uid`, as an NFS server does.
 pub(super) fn supplementary_groups(thread: u32, uid: u32) -> Option<Vec<u32>> {
-    parse_groups(&String::from_utf8_lossy(&std::fs::read(format!("/proc/{thread}/status")).ok()?), uid)
+    parse_groups(&read(thread, "status")?, uid)
 }
 
 /// The effective capabilities of such a thread. `None` also if its user namespace lacks an inode's owner or group.
 pub(super) fn capabilities(thread: u32, uid: u32, (owner, group): (u32, u32)) -> Option<u64> {
-    let read = |file: &str| {
-        std::fs::read(format!("/proc/{thread}/{file}"))
-            .ok()
-            .map(|text| String::from_utf8_lossy(&text).into_owned())
-    };
-    let status = read("status").filter(|status| parse_groups(status, uid).is_some())?;
+    let status = read(thread, "status").filter(|status| parse_groups(status, uid).is_some())?;
     let bits = status.lines().find_map(|line| line.strip_prefix("CapEff:"))?;
     let bits = u64::from_str_radix(bits.trim(), 16).ok()?;
-    (is_mapped(&read("uid_map")?, owner) && is_mapped(&read("gid_map")?, group)).then_some(bits)
+    (is_mapped(&read(thread, "uid_map")?, owner) && is_mapped(&read(thread, "gid_map")?, group))
+        .then_some(bits)
 }
 
 /// Each line of a map has the first id inside the namespace, the first one outside, and a count.

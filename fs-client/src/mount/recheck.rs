@@ -170,7 +170,11 @@ impl Recheck {
                 Some(present) => self.corrected(client, changes, present).await?,
                 None => changes,
             };
-            client.setattr_checked(self.ino, changes, present.as_ref().map(Ownership::of)).await
+            let checked = present.as_ref().map(|present| {
+                let clears = changes.mode == Some(without_privileges(present.mode));
+                if clears { Ownership::with_permissions(present) } else { Ownership::of(present) }
+            });
+            client.setattr_checked(self.ino, changes, checked).await
         };
         self.repeat(needs_owner || changes.uid.or(changes.gid).is_some(), attempt).await
     }

@@ -13,11 +13,10 @@ use std::sync::{Arc, Mutex};
 
 use rustix::io::Errno;
 use wire::id::Ino;
-use wire::meta::LockMode;
 
 use super::convert::errno;
 use super::handles::Handles;
-use super::writers::{FIRST_BYTE, announce, lock, own_byte};
+use super::writers::{announce, is_announced_elsewhere};
 use crate::client::{Client, File};
 use crate::locked;
 
@@ -70,14 +69,10 @@ pub(super) async fn claim(client: &Client, file: &Arc<File>) -> Result<(), Errno
 /// # Errors
 /// `EBUSY` if another mount has the file open for writing.
 pub(super) async fn ensure_unclaimed(client: &Client, file: &Arc<File>, action: &str) -> Result<(), Errno> {
-    let own = own_byte(client);
-    for range in [(FIRST_BYTE, own - 1), (own + 1, u64::MAX)] {
-        let holder = client.test_lock(file, lock(file, range, LockMode::Exclusive)).await;
-        if holder.map_err(|error| errno(&error))?.is_some() {
-            tracing::warn!(inode = %file.ino(),
-                "refused to {action} the -shm file of an SQLite database that another machine has open; use journal_mode=DELETE to share a database");
-            return Err(Errno::BUSY);
-        }
+    if is_announced_elsewhere(client, file).await.map_err(|error| errno(&error))? {
+        tracing::warn!(inode = %file.ino(),
+            "refused to {action} the -shm file of an SQLite database that another machine has open; use journal_mode=DELETE to share a database");
+        return Err(Errno::BUSY);
     }
     Ok(())
 }

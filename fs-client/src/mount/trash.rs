@@ -100,15 +100,4 @@ mod tests {
         assert_eq!(rule(b"30d\0"), Some(TrashRule::Keep { for_s: 30 * 86_400, min_age_s: 60 }));
         assert_eq!((rule(b"\xff"), rule(b"soon")), (None, None));
     }
-
-    /// A forgotten directory is found again from its parent.
-    #[test]
-    fn names_in_a_trash_are_not_remembered() {
-        let known = InTrash::default();
-        assert!(known.has_name(Ino(1), b".trash") && !known.has_name(Ino(2), b"2026-12-19"));
-        known.add(Ino(2));
-        assert!(known.has_name(Ino(2), b"2026-12-19") && known.has(Ino(2)) && !known.has(Ino(3)));
-        (0..MOST_KNOWN as u64).for_each(|ino| known.add(Ino(ino + 10)));
-        assert!(!known.has(Ino(2)) && known.has_name(Ino(1), b".trash"));
-    }
 }

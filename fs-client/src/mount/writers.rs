@@ -18,7 +18,7 @@ use wire::status::FsError;
 use crate::client::{Client, File, Lock, LockList};
 use crate::error::Error;
 
-/// The bytes from here on stand for sessions. `fcntl` cannot name an offset this large.
+/// The bytes after this one stand for sessions. `fcntl` cannot name an offset this large.
 pub(super) const FIRST_BYTE: u64 = 1 << 63;
 /// The stored attribute by which a file asks for announcements. A directory asks for its new configuration files.
 const REQUEST: &[u8] = b"user.announce_writers";
@@ -29,7 +29,7 @@ pub(super) fn is_configuration(name: &[u8]) -> bool {
 }
 
 /// The byte that stands for this mount.
-pub(super) fn own_byte(client: &Client) -> u64 {
+fn own_byte(client: &Client) -> u64 {
     FIRST_BYTE + 1 + client.session().0 % (FIRST_BYTE - 2)
 }
 
@@ -68,6 +68,19 @@ pub(super) fn is_announced(client: &Client, file: &File) -> bool {
     client.may_hold(file.ino(), LockKind::Range, owner(file))
 }
 
+/// Whether another mount has announced a handle of the file.
+pub(super) async fn is_announced_elsewhere(client: &Client, file: &Arc<File>) -> Result<bool, Error> {
+    let own = own_byte(client);
+    for range in [(FIRST_BYTE + 1, own - 1), (own + 1, u64::MAX)] {
+        if range.0 <= range.1
+            && client.test_lock(file, lock(file, range, LockMode::Exclusive)).await?.is_some()
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 /// Rule 2. A program's range that reaches to the end of the file would otherwise cover the announcements.
 pub(super) fn below_announcements(range: LockRange) -> LockRange {
     LockRange { end: range.end.min(FIRST_BYTE - 1), ..range }
@@ -75,5 +88,5 @@ pub(super) fn below_announcements(range: LockRange) -> LockRange {
 
 /// The number of announced handles among a file's locks.
 pub(super) fn count(list: &LockList) -> usize {
-    list.locks.iter().filter(|(_, lock)| lock.range.start >= FIRST_BYTE).count()
+    list.locks.iter().filter(|(_, lock)| lock.range.start > FIRST_BYTE).count()
 }

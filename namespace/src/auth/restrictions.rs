@@ -27,7 +27,7 @@ use crate::store::volumes::visible;
 use crate::store::{Read, keys};
 use crate::tree::replicated::acl::Acl;
 use crate::tree::replicated::view::View;
-use crate::tree::replicated::{flags, volumes};
+use crate::tree::replicated::{flags, queries, volumes};
 use crate::txn::{TxnError, TxnResult, load};
 
 /// The user and the group that replace root as the owner of a new inode.
@@ -115,6 +115,7 @@ impl Guard<'_> {
             | F::ListTrashes { of: Some(ino) } => self.require_reachable(*ino),
             F::ReadDir { ino, .. } | F::Watch { dir: ino, .. } => self.require_listable(*ino),
             F::List(list) => self.require_listable(list.dir),
+            F::EntryOf(dir) => self.require_listable(queries::place(self.state, dir.0)?.parent),
             F::ListDirs(dirs) => retain(&mut dirs.0, |dir| self.require_listable(*dir)),
             F::ReadInline { ino } => self.require(*ino, READ).map(drop),
             F::GetInline(files) => retain(files, |ino| self.require(*ino, READ).map(drop)),
@@ -176,6 +177,7 @@ impl Guard<'_> {
             | F::MayDropLocks { .. }
             | F::AwaitRecall { .. }
             | F::ReportOverload(_)
+            | F::AwaitMoves(_)
             | F::StatFs
             | F::PoolSpace(_)
             | F::GetQuota(_) => Ok(()),
@@ -413,7 +415,10 @@ impl Guard<'_> {
     /// Returns the inode if it is reachable and the client has all of `rights` on it.
     fn require(&self, ino: Ino, rights: u16) -> TxnResult<Inode> {
         let inode = self.inode(ino)?;
-        allow(self.is_reachable(ino, &inode)? || (self.is_open)(ino)?)?;
+        // An open directory would give access to what is made in it later.
+        allow(
+            self.is_reachable(ino, &inode)? || (inode.kind != FileKind::Directory && (self.is_open)(ino)?),
+        )?;
         allow(self.rights(ino, &inode)? & rights == rights)?;
         Ok(inode)
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use wire::id::{BrickId, ChainId, Ino, SessionId};
 use wire::map::ClusterMap;
-use wire::meta::{SessionClass, Timestamp};
+use wire::meta::{Move, SessionClass, Timestamp};
 
 use crate::store::records::DelegationHolders;
 
@@ -31,6 +31,8 @@ pub struct Effects {
     pub recalled: Vec<SessionId>,
     /// The directories that changed or were removed.
     pub changed: Vec<Ino>,
+    /// The directories that were moved or removed.
+    pub moves: Vec<Move>,
     /// The new table of delegations, if it changed.
     pub delegations: Option<Arc<DelegationHolders>>,
     /// The delegated directories that other sessions need.

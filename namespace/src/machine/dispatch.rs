@@ -228,6 +228,8 @@ fn mutate(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> TxnResu
         | F::GetTruncations { .. }
         | F::AwaitRecall { .. }
         | F::ReportOverload(_)
+        | F::AwaitMoves(_)
+        | F::EntryOf(_)
         | F::TakeAppendLease { .. }
         | F::ReleaseAppendLease { .. }
         | F::List(_)

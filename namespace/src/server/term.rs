@@ -11,8 +11,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{info, warn};
-use wire::timing::LEASE_AT_LEADER;
 use wire::status::Status;
+use wire::timing::LEASE_AT_LEADER;
 
 use crate::command::Op;
 use crate::context::stop::{Stop, stopped};

@@ -72,7 +72,7 @@ async fn stopped_holder_delays_only_what_shows_its_inodes() {
         let [leased, second, third, unrelated] = dirs;
         mover.fs(mknod(leased, "file")).await.unwrap();
         let stopped = cluster.client(9).await;
-        let lapse = Instant::now() + LEASE_AT_LEADER;
+        let lapse = Instant::now() + wire::timing::LEASE_AT_LEADER;
         stopped.leased(FsRequest::GetAttr { ino: leased }).await.1.unwrap();
         let first_move = mover.spawn(rename(leased, second));
         until("the lease is recalled", async || (stopped.recalled_inodes().await == [leased]).then_some(()))

@@ -10,15 +10,15 @@ use wire::chunk::ChunkKey;
 use wire::coded::{Code, HEADER_BYTES};
 use wire::grant::GrantedLayer;
 use wire::id::{ChainId, Ino, NodeId, PoolId};
-use wire::layer::{ChunkLayer, Placement, };
+use wire::layer::{ChunkLayer, Placement};
 use wire::map::Redundancy;
 use wire::meta::conversion::{ScanAction, TreeCursor, TreeScan};
 use wire::meta::{
     AttrChanges, ClusterReply, ClusterRequest, MetaReply, PoolChange, PoolReply, PoolRequest, Timestamp,
 };
 use wire::net::{Net, Role};
-use wire::version::Added;
 use wire::timing::RETIRED_LAYER_LIFETIME;
+use wire::version::Added;
 
 use crate::grants::{Chunk, NEEDS_GRANT, Program, SERVED};
 use crate::layers::{LIMIT, NAMESPACE, Site, create, expect, make_volume, snapshot, write};

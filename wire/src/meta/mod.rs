@@ -16,6 +16,7 @@ mod flags;
 mod fs;
 mod listing;
 mod lock;
+mod moves;
 mod name;
 mod read_lease;
 mod reservation;
@@ -60,6 +61,7 @@ pub use fs::{
 };
 pub use listing::{InlineData, LeasedPage, List, MAX_DIRECTORY_BATCH, MAX_INLINE_BATCH, Page, PageStart};
 pub use lock::{LockHeld, LockKind, LockMode, LockPlace, LockRange, LockRecall, LockRequest, LockWaiter};
+pub use moves::{MOVES_WAIT, Move, Moves, MovesPosition, Place};
 pub use name::{MAX_NAME_BYTES, Name, NameError};
 pub use read_lease::{
     ChangedEntries, LeasePayload, MAX_DROPPED_LEASES, MAX_READ_LEASES, MAX_RECALLED_NAMES, ReadLeaseGrant,

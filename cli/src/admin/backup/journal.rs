@@ -10,11 +10,9 @@ use rustix::fs::{Access, access};
 use rustix::io::Errno;
 use tokio::runtime::Runtime;
 use wire::id::{ClusterId, Ino, JournalIndex};
-use wire::meta::{
-    Change, ClusterReply, ClusterRequest, FileKind, MAX_PATHS, Timestamp, What,
-};
-use wire::version::{Added, CLUSTER_CLOCK};
+use wire::meta::{Change, ClusterReply, ClusterRequest, FileKind, MAX_PATHS, Timestamp, What};
 use wire::timing::LEASE_AT_LEADER;
+use wire::version::{Added, CLUSTER_CLOCK};
 
 use super::clock;
 use crate::connect::connection::{self, Admin, ClusterOptions};

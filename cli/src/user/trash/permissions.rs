@@ -7,7 +7,7 @@
 //! 2. It keeps no ACL that it has inherited from its parent (`restore_drops_inherited_acls`).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{File, Permissions};
+use std::fs::{File, Metadata, Permissions};
 use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::Path;
@@ -17,7 +17,7 @@ use rustix::fs::{OFlags, XattrFlags};
 use rustix::io::Errno;
 use wire::meta::MAX_XATTR_VALUE_BYTES;
 
-use super::{RemovedFile, is_trash, moves};
+use super::{RemovedFile, attributes, is_trash, moves};
 
 const ACCESS_ACL: &str = "system.posix_acl_access";
 const DEFAULT_ACL: &str = "system.posix_acl_default";
@@ -33,6 +33,8 @@ pub(super) struct Counterparts<'a> {
     newest: BTreeMap<&'a Path, &'a Path>,
     /// For each original path, the counterparts that hold a chosen entry.
     used: BTreeMap<&'a Path, BTreeSet<&'a Path>>,
+    /// For each path in `used`, the state of its newest counterpart before the restore.
+    before: BTreeMap<&'a Path, Metadata>,
 }
 
 impl<'a> Counterparts<'a> {
@@ -45,15 +47,22 @@ impl<'a> Counterparts<'a> {
             all.original.insert(stored, path);
             all.used.entry(path).or_default().insert(stored);
         }
+        for (path, stored) in all.newest.iter().filter(|(path, _)| all.used.contains_key(*path)) {
+            // `apply` reports a counterpart that is missing here.
+            all.before.extend(stored.symlink_metadata().ok().map(|before| (*path, before)));
+        }
         all
     }
 
-    /// Sets the permissions of `dir`, which was created for its counterpart `like`.
+    /// Sets the attributes and the permissions of `dir`, which was created for its counterpart `like`.
     pub(super) fn apply(&self, dir: &Path, like: &Path) -> Result<()> {
         let path = *self.original.get(like).context("it has no counterpart in the trash")?;
         let newest = self.newest.get(path).copied().unwrap_or(like);
         let used = self.used.get(path).into_iter().flatten().copied();
-        copy(dir, newest, &used.filter(|other| *other != newest).collect::<Vec<_>>())
+        // The attributes come first, because the mode may forbid writing them.
+        let before = self.before.get(path).context("its counterpart in the trash cannot be read");
+        let copied = before.and_then(|before| attributes::copy(&open(dir)?, &open(newest)?, before));
+        copy(dir, newest, &used.filter(|other| *other != newest).collect::<Vec<_>>()).and(copied)
     }
 }
 

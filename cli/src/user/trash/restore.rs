@@ -153,7 +153,9 @@ fn move_all<'a>(
     for (dir, like) in made.iter().rev() {
         let copied = counterparts.apply(dir, like);
         failures.extend(
-            copied.with_context(|| format!("{}: cannot restore its permissions", dir.display())).err(),
+            copied
+                .with_context(|| format!("{}: cannot restore its permissions or attributes", dir.display()))
+                .err(),
         );
     }
     restored.iter().copied().for_each(tidy);

@@ -15,7 +15,7 @@ use wire::chunk::MAX_FILE_BYTES;
 use wire::id::{DataVersion, Ino, SessionId};
 use wire::meta::{Attr, AttrChanges, FsReply, FsRequest, Name, Ownership, SetTime, StatFs};
 use wire::status::FsError;
-use wire::version::{CHECKED_OWNERSHIP, Since};
+use wire::version::Since;
 
 use super::Client;
 use crate::client::file::{Content, ContentToken, File, Inode};
@@ -166,7 +166,7 @@ impl Client {
 
     /// The field of a request for that condition, which stays empty until the cluster version allows it.
     pub(super) fn condition(&self, checked: Option<Ownership>) -> Since<4, Option<Ownership>> {
-        Since(checked.filter(|_| self.map().version() >= CHECKED_OWNERSHIP))
+        Since(checked.and_then(|checked| checked.for_version(self.map().version())))
     }
 
     /// Changes attributes through an open file: nothing if it has lost a lock.

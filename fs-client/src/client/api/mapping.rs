@@ -2,7 +2,7 @@
 //!
 //! 1. A mapping makes no file longer.
 //! 2. A page that another client has changed since the kernel read it is not written. `msync` and `close` report
-//!    `EIO` (`two_hosts_that_dirty_one_page_get_an_error`).
+//!    `EIO`, even if both have stored the same bytes (`two_hosts_that_dirty_one_page_get_an_error`).
 
 use std::sync::Arc;
 
@@ -24,6 +24,13 @@ fn within_file<'a>(state: &State, offset: u64, data: &'a [u8]) -> &'a [u8] {
 }
 
 impl Client {
+    /// Whether another client may have the file mapped and in use. That costs a request to find out, which a file that is
+    /// empty or being written here is spared.
+    pub(crate) fn may_be_shared_memory(&self, file: &File) -> bool {
+        let has_data = file.inode.state().size() > 0;
+        has_data && !self.files.owns(&file.inode) && !self.namespace().is_own(file.ino())
+    }
+
     /// As [`Client::write_pages`], if that needs no waiting; `None` if it does.
     pub(crate) fn try_write_pages(&self, file: &File, offset: u64, data: &[u8]) -> Option<Result<(), Error>> {
         // The lease stays as it is meanwhile.
@@ -78,10 +85,7 @@ impl Client {
         for (at, pages) in (0..).step_by(step).zip(data.chunks(step)) {
             let place = offset + at as u64;
             let now = present.get(at..at + pages.len()).unwrap_or_default();
-            if is_stale
-                && now != pages
-                && !locked(&inode.pages).as_ref().is_some_and(|hashes| hashes.had(place, now))
-            {
+            if is_stale && !locked(&inode.pages).as_ref().is_some_and(|hashes| hashes.had(place, now)) {
                 conflicts += 1;
             } else if self.cache(file, Position::Page(place), pages, &mut room.split(pages.len()))?.is_some()
             {

@@ -2,9 +2,7 @@
 //!
 //! 1. Under a lease, an open for reading needs no request. The client reports it a moment later
 //!    (`the_namespace_knows_what_is_open`).
-//! 2. An unlinked file is not opened by its number, unless it is open here already
-//!    (`layers::files_are_found_by_their_handles`). A thread that has just found it by name does open it
-//!    (`what_was_found_by_its_name_is_opened`).
+//! 2. A file that has just lost its last link can be opened until it is freed (`what_was_found_by_its_name_is_opened`).
 
 use std::sync::Arc;
 
@@ -17,15 +15,6 @@ use crate::client::file::{ContentToken, File, Inode, OpenOptions};
 use crate::client::lease::guards;
 use crate::client::rpc::Answer;
 use crate::error::Error;
-
-/// How the caller has found a file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Found {
-    /// By its name, just now.
-    ByName,
-    /// By a number that it kept, as NFS servers do.
-    ByNumber,
-}
 
 /// A file made (or found) and opened.
 #[derive(Debug)]
@@ -51,14 +40,14 @@ impl Client {
     /// # Errors
     /// Among others [`FsError::NotFound`] and [`FsError::IsDirectory`].
     pub async fn open(&self, ino: Ino, options: OpenOptions) -> Result<Arc<File>, Error> {
-        self.open_for(options.access(), (ino, Found::ByName), options).await
+        self.open_for(options.access(), ino, options).await
     }
 
     /// The same for any access. No other client can write to a file while it is open for [`Access::Execute`].
     pub(crate) async fn open_for(
         &self,
         access: Access,
-        (ino, found): (Ino, Found),
+        ino: Ino,
         options: OpenOptions,
     ) -> Result<Arc<File>, Error> {
         let work = async {
@@ -67,7 +56,7 @@ impl Client {
             }
             let file = match self.try_open(access, ino, options) {
                 Some(file) => file,
-                None => self.open_at_namespace(access, (ino, found), options).await?,
+                None => self.open_at_namespace(access, ino, options).await?,
             };
             if options.truncate
                 && let Err(error) = self
@@ -111,7 +100,7 @@ impl Client {
     async fn open_at_namespace(
         &self,
         access: Access,
-        (ino, found): (Ino, Found),
+        ino: Ino,
         options: OpenOptions,
     ) -> Result<Arc<File>, Error> {
         let inode = self.files.table.enter(ino);
@@ -119,9 +108,6 @@ impl Client {
         check_flags(stored.flags, options)?;
         let attr = {
             let mut state = inode.state();
-            if found == Found::ByNumber && state.handles == 0 && stored.attr.nlink == 0 {
-                return Err(FsError::Stale.into());
-            }
             state.is_full = if access == Access::Write { stored.is_full } else { state.is_full };
             state.view_of(&stored.attr)
         };

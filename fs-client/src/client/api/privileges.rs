@@ -70,8 +70,8 @@ impl Client {
         self.drop_bits(Some(file), file.ino(), without_privileges).await
     }
 
-    /// Rule 3.
-    async fn drop_bits(
+    /// Clears bits of the present mode.
+    pub(crate) async fn drop_bits(
         &self,
         file: Option<&Arc<File>>,
         ino: Ino,
@@ -86,7 +86,7 @@ impl Client {
                 }
                 let session = self.rpc().session.id();
                 let attr = self.get_attr(ino).await?;
-                let (mode, checked) = (attr.mode, Ownership::of(&attr));
+                let (mode, checked) = (attr.mode, Ownership::with_permissions(&attr));
                 if without(mode) == mode {
                     return Ok(());
                 }

@@ -25,14 +25,18 @@ const GROUP: u64 = 64;
 /// The most groups for one file: 16 GiB of pages in 16 MiB. Further pages count as changed.
 const MAX_GROUPS: usize = 1 << 16;
 
+type Groups = HashMap<u64, Box<[u32; GROUP as usize]>>;
+
 #[derive(Debug)]
 pub(crate) struct PageHashes {
     /// The handles that can be mapped for writing.
     handles: usize,
     /// No other client has written between the drop of the kernel's pages and this version. `None` if one may have.
     sole_until: Option<DataVersion>,
+    /// The version of this client's last grant.
+    last_grant: DataVersion,
     /// 0 stands for a page that the kernel has not had.
-    groups: HashMap<u64, Box<[u32; GROUP as usize]>>,
+    groups: Groups,
 }
 
 /// The hash of a page that begins with these bytes. Zeros follow them.
@@ -42,6 +46,10 @@ fn hash(bytes: &[u8]) -> u32 {
 }
 
 impl PageHashes {
+    fn new(sole_until: Option<DataVersion>, groups: Groups) -> Self {
+        Self { handles: 0, sole_until, last_grant: DataVersion(0), groups }
+    }
+
     /// Whether another client may have written since the kernel dropped its pages. The caller has the write lease.
     pub(crate) fn may_be_stale(&self) -> bool {
         self.sole_until.is_none()
@@ -50,9 +58,18 @@ impl PageHashes {
     /// Follows this client's grants. Other replies cannot tell whose grant has raised the version, because they may
     /// overtake the reply with the grant.
     pub(super) fn granted(&mut self, version: DataVersion, mode: WriteMode) {
+        self.last_grant = version;
         let is_next = |last: &DataVersion| matches!(version.0.checked_sub(last.0), Some(0 | 1));
         self.sole_until =
             self.sole_until.filter(is_next).and((mode == WriteMode::Exclusive).then_some(version));
+    }
+
+    /// The kernel has no page that is older than this version, which no other client was writing.
+    pub(crate) fn are_current(&mut self, version: DataVersion) {
+        // Another client may have had a grant between that version and a later one of this client.
+        if self.last_grant <= version {
+            self.sole_until = Some(version);
+        }
     }
 
     /// Records the whole pages among `len` bytes from `offset`. Zeros follow `data`.
@@ -81,7 +98,7 @@ impl File {
             (!stored.others_write).then_some(stored.versions.data)
         };
         locked(&self.inode.pages)
-            .get_or_insert_with(|| PageHashes { handles: 0, sole_until, groups: HashMap::new() })
+            .get_or_insert_with(|| PageHashes::new(sole_until, HashMap::new()))
             .handles += 1;
         self.is_mappable.store(true, Ordering::Relaxed);
     }
@@ -114,7 +131,7 @@ pub(super) struct SavedHashes {
 
 impl PageHashes {
     pub(super) fn save(&self, attachments: &mut Attachments) -> SavedHashes {
-        let PageHashes { sole_until, groups, handles: _ } = self;
+        let PageHashes { sole_until, groups, handles: _, last_grant: _ } = self;
         let mut bytes = Vec::new();
         for (number, hashes) in groups {
             bytes.extend_from_slice(&number.to_le_bytes());
@@ -136,7 +153,7 @@ impl PageHashes {
         let groups =
             attachments.get(saved.groups)?.chunks(8 + 4 * GROUP as usize).map(group).collect::<Option<_>>();
         let groups = groups.ok_or_else(|| HandoverError::invalid("page hashes are missing"))?;
-        Ok(PageHashes { handles: 0, sole_until: saved.sole_until, groups })
+        Ok(PageHashes::new(saved.sole_until, groups))
     }
 }
 
@@ -154,8 +171,7 @@ mod tests {
             ([(5, Shared), (6, Exclusive)], true),
             ([(5, Exclusive), (3, Exclusive)], true),
         ] {
-            let mut pages =
-                PageHashes { handles: 1, sole_until: Some(DataVersion(4)), groups: HashMap::new() };
+            let mut pages = PageHashes::new(Some(DataVersion(4)), HashMap::new());
             grants.iter().for_each(|(version, mode)| pages.granted(DataVersion(*version), *mode));
             assert_eq!(pages.may_be_stale(), is_stale, "{grants:?}");
         }
@@ -163,11 +179,22 @@ mod tests {
 
     #[test]
     fn only_whole_pages_are_recorded_and_zeros_pad_them() {
-        let mut pages = PageHashes { handles: 1, sole_until: None, groups: HashMap::new() };
+        let mut pages = PageHashes::new(None, HashMap::new());
         pages.record(100, 4 * PAGE_BYTES, &[7; 2 * PAGE_BYTES as usize]);
         assert!(!pages.had(0, &[]) && !pages.had(4 * PAGE_BYTES, &[]));
         assert!(pages.had(PAGE_BYTES, &[7; PAGE_BYTES as usize]) && !pages.had(PAGE_BYTES, &[7; 100]));
         assert!(pages.had(2 * PAGE_BYTES, &[&[7; 100][..], &[0; 50]].concat()));
         assert!(pages.had(3 * PAGE_BYTES, &[]));
+    }
+
+    #[test]
+    fn pages_are_current_again_unless_a_later_grant_may_have_missed_a_write() {
+        let mut pages = PageHashes::new(None, HashMap::new());
+        pages.are_current(DataVersion(4));
+        pages.granted(DataVersion(5), WriteMode::Exclusive);
+        assert!(!pages.may_be_stale());
+        pages.granted(DataVersion(8), WriteMode::Exclusive);
+        pages.are_current(DataVersion(6));
+        assert!(pages.may_be_stale());
     }
 }

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use tokio::sync::{OwnedMutexGuard, RwLock, RwLockReadGuard};
+use wire::id::Ino;
 use wire::meta::Attr;
 
 use super::view::{Change, KernelView, Purge};
@@ -75,6 +76,10 @@ impl CachedFile {
     pub(super) fn new(client: Client, kernel: Arc<dyn Kernel>, inode: Arc<Inode>, view: KernelView) -> Self {
         let (turn, requests, failed_writer) = Default::default();
         Self { client, kernel, inode, view: Mutex::new(view), turn, requests, failed_writer }
+    }
+
+    pub(crate) fn ino(&self) -> Ino {
+        self.inode.ino
     }
 
     pub(super) fn view(&self) -> MutexGuard<'_, KernelView> {
@@ -303,11 +308,58 @@ impl CachedFile {
         self.view().purged(purge, content);
     }
 
+    /// Whether a program may have stored into the pages through a mapping.
+    pub(crate) fn may_have_stores(&self) -> bool {
+        locked(&self.inode.pages).is_some() && self.view().has_pages()
+    }
+
+    /// Makes the kernel write back the stores of mappings, by dropping all pages.
+    pub(crate) async fn drop_pages(self: &Arc<Self>) -> Result<(), Error> {
+        self.until_unlocked().await;
+        self.blocking(|file| file.kernel.drop_pages(file.inode.ino, 0..u64::MAX)).await
+    }
+
+    /// Whether [`CachedFile::catch_up`] may have something to do.
+    pub(crate) fn may_be_behind(&self) -> bool {
+        let has_readers = {
+            let state = self.inode.state();
+            state.handles > state.writers
+        };
+        (has_readers || locked(&self.inode.pages).is_some())
+            && self
+                .client
+                .known_content(&self.inode)
+                .is_none_or(|(_, content)| !self.confirm_current(&content))
+    }
+
+    /// Gives the kernel the pages and the size after all writes that have returned on other clients.
+    pub(crate) async fn catch_up(self: &Arc<Self>) -> Result<(), Error> {
+        let (_, content) = self.client.content(&self.inode).await?;
+        if !self.confirm_current(&content) {
+            self.start_read().await?;
+            self.note_current(&content);
+        }
+        Ok(())
+    }
+
+    /// Whether the kernel has the writes of other clients up to this content.
+    fn confirm_current(&self, content: &Content) -> bool {
+        let is_current = !self.view().is_behind(content);
+        if is_current {
+            self.note_current(content);
+        }
+        is_current
+    }
+
+    /// Spares the write-back of mapped pages their comparison, which this client's own partial writes would fail.
+    fn note_current(&self, content: &Content) {
+        if let Some(hashes) = locked(&self.inode.pages).as_mut().filter(|_| !content.others_write) {
+            hashes.are_current(content.token.version);
+        }
+    }
+
     /// Renews the lease, and drops the pages if another client has written.
     pub(super) async fn renew(self: &Arc<Self>) -> Result<(), Error> {
-        if !self.view().has_pages() {
-            return Ok(());
-        }
         let (_, content) = self.client.content(&self.inode).await?;
         if !self.view().lack_foreign_writes(&content) {
             return Ok(());

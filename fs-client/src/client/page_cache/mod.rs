@@ -137,6 +137,13 @@ impl PageCache {
         locked(&self.table).open.keys().copied().collect()
     }
 
+    /// The open files that pass a test.
+    pub(crate) fn files_that(&self, test: impl Fn(&CachedFile) -> bool) -> Vec<Arc<CachedFile>> {
+        let mut files: Vec<_> = locked(&self.table).open.values().map(|(file, _)| file.clone()).collect();
+        files.retain(|file| test(file));
+        files
+    }
+
     /// Records attributes before a reply that does not wait. The kernel ignores them if it may not take their size yet.
     pub(crate) fn show(&self, attr: &Attr) {
         if let Some(file) = self.show_if_closed(attr) {
@@ -243,8 +250,7 @@ impl PageCache {
     pub(crate) async fn keep_leases(self: Arc<Self>) {
         loop {
             tokio::time::sleep(CHECK_PAGES_EVERY).await;
-            let files: Vec<_> = locked(&self.table).open.values().map(|(file, _)| file.clone()).collect();
-            for file in files {
+            for file in self.files_that(|file| file.view().has_pages()) {
                 if let Err(error) = file.renew().await {
                     tracing::debug!(%error, "could not check an open file for changes");
                 }

@@ -12,7 +12,7 @@
 //!    (`a_change_keeps_the_upper_bound_until_its_call_has_ended`).
 
 use std::ops::Range;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use super::reads::Reads;
 use super::{page_bytes, page_start};
@@ -220,6 +220,11 @@ impl KernelView {
     pub(super) fn lack_foreign_writes(&mut self, content: &Content) -> bool {
         !self.are_pages_current(content)
             && content.foreign_writes.is_none_or(|count| self.pages_at != Some(count))
+    }
+
+    /// Whether the pages or the size may lack a write of another client.
+    pub(super) fn is_behind(&mut self, content: &Content) -> bool {
+        self.lack_foreign_writes(content) || !self.has_size(content.token.size, content.foreign_writes)
     }
 
     fn note_pages(&mut self, content: &Content, changes: u64) {

@@ -177,7 +177,12 @@ impl Adapter {
         if i64::try_from(offset).is_err() {
             return reply.error(Errno::NXIO);
         }
+        let mapped = self.pages.get(file.ino()).filter(|cached| cached.may_have_stores());
         self.spawn(reply, |client, reply| async move {
+            // The call holds the inode's lock, which a `close` would need to write the stores back.
+            if let Some(mapped) = mapped {
+                or_reply!(reply, mapped.drop_pages().await);
+            }
             let found = match whence {
                 SEEK_DATA => client.seek_data(&file, offset).await,
                 SEEK_HOLE => client.seek_hole(&file, offset).await,

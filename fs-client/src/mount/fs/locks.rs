@@ -1,16 +1,57 @@
 //! Lock requests. A signal interrupts a wait for a lock.
 
+use std::sync::Arc;
+
 use rustix::io::Errno;
+use tokio::sync::Notify;
 use wire::meta::LockKind;
 
 use super::Adapter;
-use crate::client::{File, Lock};
+use crate::client::{Client, File, Lock};
 use crate::error::Error;
 use crate::mount::convert::errno;
 use crate::mount::kernel::{self, Reply};
-use crate::mount::{sqlite, writers};
+use crate::mount::lock_order::LockOrder;
+use crate::mount::{lmdb, sqlite, writers};
+
+/// Takes a lock for a program. See [`Client::lock`] for `cancelled`.
+async fn take(
+    client: &Client,
+    file: &Arc<File>,
+    lock: Lock,
+    caller: &LockOrder,
+    cancelled: Option<&Notify>,
+) -> Result<(), Error> {
+    let is_in_use_lock = lmdb::is_in_use_lock(file, &lock);
+    // A conversion lets other processes in.
+    let may_convert = client.may_hold(file.ino(), lock.kind, lock.owner);
+    if may_convert {
+        caller.before_release().await?;
+    }
+    if may_convert && is_in_use_lock {
+        lmdb::before_lock(client, file, lock, caller).await?;
+    }
+    client.lock(file, lock, cancelled).await?;
+    let prepare = async {
+        if is_in_use_lock {
+            lmdb::after_lock(client, file).await?;
+        }
+        caller.after_grant(file.ino()).await
+    };
+    let prepared = prepare.await;
+    // The program believes that it has no new lock. An earlier one of the same range has to stay.
+    if prepared.is_err() && !may_convert {
+        client.unlock(file, lock.kind, lock.owner, lock.range).await?;
+    }
+    prepared
+}
 
 impl Adapter {
+    pub(super) fn lock_order(&self, thread: u32) -> LockOrder {
+        let shared_memory = self.shared_memory.clone();
+        LockOrder { thread, pages: self.pages.clone(), kernel: self.kernel.clone(), shared_memory }
+    }
+
     /// Whether a lock may come from SQLite, on shared memory that its open has not claimed.
     fn needs_claim_check(&self, file: &File, kind: LockKind) -> bool {
         kind == LockKind::Range && !file.options().write && self.shared_memory.has(file.ino())
@@ -36,12 +77,15 @@ impl Adapter {
         });
     }
 
-    pub(super) fn set_lock(&self, asked: kernel::Lock, wait: bool, reply: Reply) {
+    pub(super) fn set_lock(&self, thread: u32, asked: kernel::Lock, wait: bool, reply: Reply) {
         let file = or_bad_handle!(reply, self.files.get(asked.handle));
         let kernel::Lock { kind, owner, range, mode, pid, .. } = asked;
+        let caller = self.lock_order(thread);
         let Some(mode) = mode else {
-            self.spawn_nothing(reply, |client| async move { client.unlock(&file, kind, owner, range).await });
-            return;
+            return self.spawn_nothing(reply, |client| async move {
+                let written = caller.before_release().await;
+                client.unlock(&file, kind, owner, range).await.and(written)
+            });
         };
         // Only a handle for writing can take a lock that conflicts with an announcement.
         let is_announced = kind == LockKind::Range && writers::is_announced(&self.client, &file);
@@ -54,8 +98,8 @@ impl Adapter {
                 return reply.error(number);
             }
             let lock = Lock { kind, owner, range, mode, pid };
-            match client.lock(&file, lock, wait.then_some(&*cancel)).await {
-                Ok(_) => reply.ok(),
+            match take(&client, &file, lock, &caller, wait.then_some(&*cancel)).await {
+                Ok(()) => reply.ok(),
                 Err(Error::Locked) if wait => reply.error(Errno::INTR),
                 Err(error) => reply.error(errno(&error)),
             }

@@ -20,7 +20,6 @@ use super::kernel::{Handler, InitOptions, Interrupts, KernelPages, Notifier, Ope
 use super::lent::Lent;
 use super::lookups::{Caller, Lookups};
 use super::recheck::Recheck;
-use super::removed::Removed;
 use super::root::Root;
 use super::sqlite::SharedMemoryFiles;
 use super::trash;
@@ -53,7 +52,6 @@ pub(crate) struct Adapter {
     pub(super) lent: Arc<Lent>,
     by_name: Arc<ByName>,
     lookups: Arc<Lookups>,
-    removed: Arc<Removed>,
     pub(super) pages: Arc<PageCache>,
     pub(super) kernel: Arc<KernelPages>,
     shared_memory: Arc<SharedMemoryFiles>,
@@ -152,7 +150,6 @@ impl Adapter {
             maps_direct: AtomicBool::new(false),
             by_name: Arc::default(),
             lookups,
-            removed: Arc::default(),
             shared_memory: Arc::default(),
             files: Arc::default(),
             process_trees: Arc::default(),
@@ -344,7 +341,10 @@ impl Adapter {
                 let entry = or_reply!(reply, name(entry));
                 let (new, lent) = (new_inode(request, mode, umask), self.lent.clone());
                 self.spawn_entry(reply, |client| async move {
-                    client.mkdir(ino, entry, new).await.inspect(|attr| _ = lent.place(attr, ino))
+                    client
+                        .mkdir(ino, entry.clone(), new)
+                        .await
+                        .inspect(|attr| _ = lent.place(attr, ino, &entry))
                 });
             }
             O::Unlink { name } => self.unlink(caller, ino, name, reply),
@@ -366,7 +366,7 @@ impl Adapter {
                     Ok(attr)
                 });
             }
-            O::Open { flags } => self.open(request.pid, ino, flags, reply),
+            O::Open { flags } => self.open(ino, flags, reply),
             O::Create { name, flags, mode, umask } => {
                 self.create(ino, name, new_inode(request, mode, umask), flags, reply);
             }
@@ -386,9 +386,9 @@ impl Adapter {
                 let file = or_bad_handle!(reply, self.files.get(handle));
                 self.spawn_nothing(reply, |client| async move { client.fsync(&file).await });
             }
-            O::Flush { handle, owner } => self.flush(handle, owner, reply),
+            O::Flush { handle, owner } => self.flush(request.pid, handle, owner, reply),
             O::GetLock(lock) => self.get_lock(lock, reply),
-            O::SetLock { lock, wait } => self.set_lock(lock, wait, reply),
+            O::SetLock { lock, wait } => self.set_lock(request.pid, lock, wait, reply),
             O::SetXattr { name, value, .. } if is_guard_attribute(name) => {
                 answer_errno(reply, self.process_trees.add(&self.client, ino, request, value));
             }

@@ -5,11 +5,11 @@ use std::time::Duration;
 use rustix::fs::RenameFlags;
 use rustix::io::Errno;
 use wire::id::Ino;
-use wire::meta::{AttrChanges, FileKind, KernelCheck, RenameMode};
+use wire::meta::{AttrChanges, FileKind, KernelCheck, Name, RenameMode};
 use wire::status::FsError;
 
 use super::{Adapter, after, snapshots};
-use crate::client::is_virtual;
+use crate::client::{Client, is_virtual, without_privileges};
 use crate::config::Sharing;
 use crate::error::Error;
 use crate::mount::convert::{self, errno, name};
@@ -66,7 +66,11 @@ impl Adapter {
             b".." if parent != self.root.ino => {
                 self.spawn_entry(reply, |client| async move { client.lookup_parent(parent).await });
             }
-            b"." | b".." => self.spawn_entry(reply, |client| async move { client.getattr(parent).await }),
+            b"." | b".." => self.spawn_entry(reply, |client| async move {
+                // A file handle does not bring a removed inode back.
+                let attr = client.getattr(parent).await?;
+                if attr.nlink == 0 { Err(FsError::Stale.into()) } else { Ok(attr) }
+            }),
             volume::CONTROL_NAME => volume::look_up_control(parent, reply),
             _ => self.look_up_entry(caller, (parent, entry), reply),
         }
@@ -143,16 +147,13 @@ impl Adapter {
         {
             return self.lent.reply_attr(reply, how, attr);
         }
-        let (removed, pages, lent) = (self.removed.clone(), self.pages.clone(), self.lent.clone());
+        let (pages, lent) = (self.pages.clone(), self.lent.clone());
         self.spawn(reply, |client, reply| async move {
             let found = match known {
                 Some(attr) => Ok(attr),
                 None => client.getattr(ino).await,
             };
-            let attr = or_reply!(
-                reply,
-                found.or_else(|error| removed.get(ino).filter(|_| error.is_gone()).ok_or(error))
-            );
+            let attr = or_reply!(reply, found);
             if how.is_own {
                 pages.show_fetched(&attr);
                 return lent.reply_attr(reply, how, &attr);
@@ -167,12 +168,31 @@ impl Adapter {
         });
     }
 
+    /// Runs a request that may take the last link from the inode of an entry. The kernel may go on using that inode.
+    fn spawn_removal<F>(
+        &self,
+        caller: Caller,
+        entry: (Ino, &Name),
+        reply: Reply,
+        work: impl FnOnce(Client) -> F,
+    ) where
+        F: Future<Output = Result<(), Error>> + Send + 'static,
+    {
+        let last_found = self.by_name.forget(caller.thread);
+        let removed =
+            self.client.known_name(entry.0, entry.1).map_or(Some(last_found), |found| Some(found?.ino));
+        let lent = self.lent.clone();
+        self.spawn_nothing(reply, |client| {
+            let done = work(client);
+            async move { done.await.inspect(|()| removed.into_iter().for_each(|ino| lent.suspect(ino))) }
+        });
+    }
+
     pub(super) fn unlink(&self, caller: Caller, parent: Ino, entry: &[u8], reply: Reply) {
-        self.by_name.forget(caller.thread);
-        let (is_watch, checked) =
-            (changes::is_watch(entry), self.kernel_check(caller, (parent, entry), None));
+        let is_watch = changes::is_watch(entry);
+        let checked = self.kernel_check(caller, (parent, entry), None);
         let entry = or_reply!(reply, name(entry));
-        self.spawn_nothing(reply, |client| async move {
+        self.spawn_removal(caller, (parent, &entry.clone()), reply, |client| async move {
             let done = client.unlink_checked(parent, entry, checked).await;
             if is_watch { changes::refused(done) } else { done }
         });
@@ -181,24 +201,15 @@ impl Adapter {
     pub(super) fn rmdir(&self, caller: Caller, parent: Ino, entry: &[u8], reply: Reply) {
         let checked = self.kernel_check(caller, (parent, entry), None);
         let entry = or_reply!(reply, name(entry));
-        // The entry is usually cached, because the kernel has just looked it up.
-        let known = self.client.known_name(parent, &entry).flatten();
-        let removed = self.removed.clone();
-        self.spawn_nothing(reply, |client| async move {
-            let attr = match known {
-                Some(attr) => attr,
-                None => client.lookup(parent, entry.clone()).await?,
-            };
-            client.rmdir_checked(parent, entry, checked).await?;
-            removed.note(attr, client.now());
-            Ok(())
+        self.spawn_removal(caller, (parent, &entry.clone()), reply, |client| async move {
+            client.rmdir_checked(parent, entry, checked).await
         });
     }
 
     pub(super) fn setattr(&self, caller: Caller, ino: Ino, set: SetAttr, reply: Reply) {
         let SetAttr { mode, uid: owner, gid, size, atime, mtime, handle } = set;
         let file = handle.and_then(|handle| self.files.get(handle)).filter(|_| size.is_some());
-        let changes = AttrChanges {
+        let mut changes = AttrChanges {
             mode: mode.map(|mode| (mode & 0o7777) as u16),
             uid: owner,
             gid,
@@ -211,6 +222,10 @@ impl Adapter {
             size.zip(pages.get(ino)).is_some_and(|(size, file)| file.is_cleanup(caller.thread, size));
         let (lent, recheck) = (self.lent.clone(), self.recheck(caller, ino));
         self.spawn_change((caller.uid, file.clone()), reply, move |client, reply| async move {
+            // A mode beside a size clears the set-ID bits. The size goes with a flush, which could undo a `chmod`.
+            if changes.size.is_some() && changes.mode.take().is_some() {
+                or_reply!(reply, client.drop_bits(file.as_ref(), ino, without_privileges).await);
+            }
             let done = match (client.sharing(), file) {
                 _ if cleans_up => client.getattr(ino).await,
                 (Sharing::Sole, _) => client.setattr_behind(ino, changes).await,
@@ -235,7 +250,7 @@ impl Adapter {
         flags: u32,
         reply: Reply,
     ) {
-        let (flags, last_found) = (RenameFlags::from_bits_retain(flags), self.by_name.forget(caller.thread));
+        let flags = RenameFlags::from_bits_retain(flags);
         let mode = if flags.is_empty() {
             RenameMode::Replace
         } else if flags == RenameFlags::NOREPLACE {
@@ -253,14 +268,8 @@ impl Adapter {
         let (is_watch, checked) = (changes::is_watch(from.1), self.kernel_check(caller, from, Some(to)));
         let entry = or_reply!(reply, name(from.1));
         let new_entry = or_reply!(reply, name(to.1));
-        // Without a lease on the entry, the kernel has just looked it up.
-        let source = || self.client.known_name(parent, &entry).flatten().map_or(last_found, |attr| attr.ino);
-        let (moved, lent) = ((parent != new_parent).then(source), self.lent.clone());
-        self.spawn_nothing(reply, |client| async move {
+        self.spawn_removal(caller, (new_parent, &new_entry.clone()), reply, |client| async move {
             let done = client.rename_checked((parent, entry), (new_parent, new_entry), mode, checked).await;
-            if let Some(ino) = moved.filter(|_| done.is_ok()) {
-                lent.renamed(ino, new_parent);
-            }
             if is_watch { changes::refused(done) } else { done }
         });
     }

@@ -11,14 +11,14 @@ use wire::meta::{Access, LockKind, LockRange, NewInode};
 use wire::status::FsError;
 
 use super::Adapter;
-use crate::client::{Borrower, Client, Created, File, Found, PageCache};
+use crate::client::{Borrower, Client, Created, File, PageCache};
 use crate::error::Error;
 use crate::mount::caching::CachePolicy;
 use crate::mount::convert::{self, errno, name};
 use crate::mount::handles::Handles;
 use crate::mount::kernel::{OPEN_DIRECT, OPEN_KEEP_CACHE, OpenFlags, Reply};
 use crate::mount::lent::{Lent, ReplyKind};
-use crate::mount::{sqlite, writers};
+use crate::mount::{lmdb, sqlite, writers};
 
 /// The flag by which the kernel says that it opens a program for `execve`.
 const FMODE_EXEC: u32 = 0x20;
@@ -106,20 +106,24 @@ impl Adapter {
         }
     }
 
-    pub(super) fn open(&self, thread: u32, ino: Ino, flags: u32, reply: Reply) {
+    pub(super) fn open(&self, ino: Ino, flags: u32, reply: Reply) {
         let (opener, options) = (self.opener(flags), convert::open_options(flags));
         let access = if flags & FMODE_EXEC != 0 { Access::Execute } else { options.access() };
         let is_claimed = options.write && self.shared_memory.has(ino);
+        let may_be_marked = opener.policy.is_mappable_for_writing && !is_claimed;
         if access == Access::Read
             && !options.truncate
             && let Some(file) = self.client.try_open(access, ino, options)
         {
             return opener.opened(file, reply);
         }
-        let found = if self.by_name.has_found(thread, ino) { Found::ByName } else { Found::ByNumber };
         self.spawn(reply, |client, reply| async move {
-            let file = or_reply!(reply, client.open_for(access, (ino, found), options).await);
+            let file = or_reply!(reply, client.open_for(access, ino, options).await);
             if is_claimed && let Err(number) = opener.claim(&file).await {
+                return reply.error(number);
+            }
+            if may_be_marked && let Err(number) = Box::pin(lmdb::ensure_unmarked(&client, &file)).await {
+                opener.abandon(Some(file));
                 return reply.error(number);
             }
             if options.write && !client.has_no_xattrs(ino) {
@@ -183,16 +187,21 @@ impl Adapter {
         self.spawn_nothing(reply, |client| async move { client.release_unheard(file).await });
     }
 
-    pub(super) fn flush(&self, handle: u64, owner: LockOwner, reply: Reply) {
+    pub(super) fn flush(&self, thread: u32, handle: u64, owner: LockOwner, reply: Reply) {
         let file = or_bad_handle!(reply, self.files.get(handle));
         self.client.note_flush(&file);
         let written = file.options().write && !self.client.is_flushed(&file);
         // Closing any descriptor of a file releases all of the process's range locks on it.
         let locks = self.client.may_hold(file.ino(), LockKind::Range, owner);
-        if !written && !locks && !self.client.has_locks(&file) {
+        let holder = (locks || self.client.has_locks(&file)).then(|| self.lock_order(thread));
+        if !written && holder.is_none() {
             return reply.ok();
         }
         self.spawn_nothing(reply, |client| async move {
+            let stored = match holder {
+                Some(holder) => Box::pin(holder.before_release()).await,
+                None => Ok(()),
+            };
             let flushed = if written { client.flush(&file).await } else { Ok(()) };
             let unlocked = if locks {
                 client.unlock(&file, LockKind::Range, owner, LockRange::ALL).await
@@ -200,7 +209,7 @@ impl Adapter {
                 Ok(())
             };
             client.announce_close(&file).await;
-            flushed.and(unlocked)
+            flushed.and(stored).and(unlocked)
         });
     }
 }

@@ -3,6 +3,8 @@
 //! The root has a private directory, in which each open file appears under its inode number. No stored name is as long
 //! as that directory's. The kernel caches its entry, so a lookup in it needs no lock that a program can hold.
 //!
+//! A directory that has left the mount's tree is [parked] in it.
+//!
 //! The empty directory above a [bound root](mod@crate::mount::root) is private too.
 //!
 //! 1. Only the mount's own threads find anything in it (`tests`: `programs_find_nothing_in_the_private_directory`).
@@ -14,8 +16,9 @@ use wire::id::Ino;
 use wire::meta::{Attr, FileKind};
 
 use super::Adapter;
-use crate::client::blank_attr;
+use crate::client::{Kernel, blank_attr};
 use crate::mount::kernel::{self, Operation, Reply, Request};
+use crate::mount::lent::parked;
 use crate::mount::root::{BOUND_NAME, CONNECTION_NODE};
 
 /// The directory's node id. No inode and no watch has it.
@@ -61,6 +64,12 @@ impl Adapter {
             Operation::Lookup { name: b"." } => reply.error(Errno::NOENT),
             Operation::Lookup { .. } if request.node == self.root.node() => {
                 reply.entry(NODE, CACHED_FOR, CACHED_FOR, &directory())
+            }
+            Operation::Lookup { name } if let Some(dir) = parked(name) => {
+                // The kernel has the directory's attributes, and is to ignore these.
+                self.kernel.void_replies(dir);
+                self.lent.count_lookup(dir);
+                reply.entry(dir.0, Duration::ZERO, Duration::ZERO, &Attr { ino: dir, ..directory() });
             }
             Operation::Lookup { name } => {
                 let ino = Ino(String::from_utf8_lossy(name).parse().unwrap_or(NODE));

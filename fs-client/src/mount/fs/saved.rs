@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use wire::id::Ino;
+use wire::meta::Attr;
 
 use super::Adapter;
 use crate::client::{Client, Contact, Frozen, InUse, SavedClient, is_virtual};
@@ -31,8 +32,12 @@ pub(in crate::mount) struct SavedAdapter {
     controls: Option<SavedHandles<SavedControl>>,
     process_trees: SavedTrees,
     by_name: Vec<(u32, Ino)>,
+    /// The attributes of removed directories. Only 0.3.0 reads them, and its successors send an empty list.
     removed: Span,
     shared_memory: Vec<Ino>,
+    /// It is empty while a mount can still go back to 0.3.0.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    held: Vec<Ino>,
 }
 
 /// See [`Handler::is_open_ended`](crate::mount::kernel::Handler::is_open_ended).
@@ -64,8 +69,9 @@ impl Adapter {
             controls,
             process_trees,
             by_name,
-            removed,
             shared_memory,
+            // Its loans have ended, and its holds have not.
+            lent,
             // The successor has these from its options and from the connection.
             client: _,
             syncs_writes: _,
@@ -75,8 +81,6 @@ impl Adapter {
             handovers: _,
             // Without it, the kernel repeats its lookups.
             lookups: _,
-            // All loans have ended.
-            lent: _,
             // Caches.
             pages: _,
             kernel: _,
@@ -96,8 +100,9 @@ impl Adapter {
             controls: Some(controls.save(|control| control.save(attachments))),
             process_trees,
             by_name: by_name.save(),
-            removed: attachments.encode(&removed.save())?,
+            removed: attachments.encode(&Vec::<Attr>::new())?,
             shared_memory: shared_memory.save(),
+            held: lent.held.save(),
         })
     }
 
@@ -116,12 +121,14 @@ impl Adapter {
             controls,
             process_trees,
             by_name,
-            removed,
+            removed: _,
             shared_memory,
+            held,
         } = saved;
         let (client, in_use) = Client::restore(contact, client, attachments, deadline).await?;
         let adapter = Adapter::new(client.clone(), root, config);
         adapter.lent.inherit();
+        adapter.lent.held.hold(held);
         adapter.files.restore(files, |index| entry(&in_use.files, index).cloned())?;
         // The pages of a snapshot's file need no care.
         adapter
@@ -139,7 +146,6 @@ impl Adapter {
         }
         adapter.process_trees.restore(process_trees, &in_use.guards, attachments)?;
         by_name.into_iter().for_each(|(thread, ino)| adapter.by_name.found(thread, ino));
-        adapter.removed.restore(attachments.decode(removed)?);
         shared_memory.into_iter().for_each(|ino| adapter.shared_memory.add(ino, &adapter.files));
         Ok(adapter)
     }

@@ -16,7 +16,7 @@ use rustix::io::Errno;
 use wire::id::Ino;
 
 use super::device;
-use super::pages::KernelPages;
+use super::pages::{BY_PATH, KernelPages};
 
 /// The pause between two lookups that find a lock taken.
 const RETRY_PERIOD: Duration = Duration::from_millis(1);
@@ -76,6 +76,19 @@ impl KernelPages {
             }
             (outcome, _) => outcome,
         }
+    }
+
+    /// Makes the kernel look these directories up, each in the one before it and the first in the mount's root. The kernel
+    /// moves the entries that it has elsewhere. Blocks.
+    pub(in crate::mount) fn walk(&self, names: Vec<Vec<u8>>) -> io::Result<()> {
+        let flags = BY_PATH | OFlags::NOFOLLOW | OFlags::DIRECTORY;
+        let descend = move |root: &OwnedFd| {
+            let step = |dir: OwnedFd, name: &Vec<u8>| openat(dir, name.as_slice(), flags, Mode::empty());
+            names.iter().try_fold(rustix::io::dup(root)?, step)
+        };
+        let (done, outcome) = channel();
+        let _thread = self.with_opened(descend, move |dir| drop(done.send(dir.map(drop))))?;
+        outcome.recv().map_err(io::Error::other)?
     }
 
     /// Makes the kernel look a name up. It tries until the kernel can move the entry there. Blocks.

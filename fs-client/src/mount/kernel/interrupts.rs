@@ -19,6 +19,7 @@ use tokio::sync::Notify;
 
 use super::reply::PendingRequest;
 use crate::locked;
+use crate::mount::process;
 
 /// The pause between two polls of the signalled processes.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -204,7 +205,7 @@ fn is_dying(pid: u32) -> bool {
     if pid == 0 {
         return false;
     }
-    std::fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|status| says_dying(&status))
+    process::read(pid, "status").is_some_and(|status| says_dying(&status))
 }
 
 /// Decides [`is_dying`] from the thread's status in `/proc`. The kernel adds SIGKILL to a fatal signal, and removes it

@@ -28,11 +28,12 @@ use super::notifier::Notifier;
 use crate::client::{Kernel, Probe};
 use crate::locked;
 use crate::mount::root::{BOUND_NAME, Root};
-use crate::mount::table;
+use crate::mount::usage::{self, Holding};
+use crate::mount::{process, table};
 
 /// The name of the private directory.
 pub(in crate::mount) const PRIVATE_NAME: &[u8] = &[b'#'; wire::meta::MAX_NAME_BYTES + 1];
-const BY_PATH: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
+pub(super) const BY_PATH: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 /// The longest wait for a probe's file. A lookup in the root waits for any call that changes the root.
 const OPEN_LIMIT: Duration = Duration::from_secs(1);
 /// The pause between two checks whether a drop waits for a page.
@@ -79,6 +80,34 @@ impl KernelPages {
     /// Records the mount point and the device number, before the first request.
     pub(in crate::mount) fn locate(&self, path: &Path, device: &str) {
         self.point.get_or_init(|| Location { path: path.to_owned(), device: device.to_owned() });
+    }
+
+    /// The mount's `major:minor`.
+    pub(in crate::mount) fn device(&self) -> &str {
+        self.point.get().map_or("", |point| &point.device)
+    }
+
+    /// Finds the inodes that processes hold without an open regular file.
+    pub(in crate::mount) async fn scan(&self) -> io::Result<HashSet<Holding>> {
+        let (done, outcome) = channel();
+        let device = self.device().to_owned();
+        // The path to a bind mount can lead through this filesystem.
+        let scan = move || drop(done.send(device::leave_descriptors().map(|()| usage::held_by_all(&device))));
+        let _thread = self.threads.spawn(scan)?;
+        tokio::task::spawn_blocking(move || outcome.recv()).await?.map_err(io::Error::other)?
+    }
+
+    /// Makes the kernel write back the stores of mappings, as it does at any `close`. It keeps the pages of an unchanged
+    /// file. Blocks.
+    pub(in crate::mount) fn write_back(&self, ino: Ino) -> io::Result<()> {
+        let threads = self.threads.clone();
+        self.call_on_file(ino, move |file| {
+            // The reply to an own thread may lower the kernel's size, which only a correction may do.
+            locked(&threads.0).remove(&this_thread());
+            let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+            rustix::fs::open(format!("/proc/thread-self/fd/{}", file.as_raw_fd()), flags, Mode::empty())
+                .map(drop)
+        })
     }
 
     /// Whether a request comes from the mount itself. Such a request must not wait for an update.
@@ -130,8 +159,7 @@ fn this_thread() -> u32 {
 
 /// Whether a thread of this process may be waiting for a page.
 fn may_be_blocked(thread: u32) -> bool {
-    std::fs::read_to_string(format!("/proc/self/task/{thread}/status"))
-        .map_or(true, |text| text.contains("State:\tD"))
+    process::read(thread, "status").is_none_or(|text| text.contains("State:\tD"))
 }
 
 impl Kernel for KernelPages {

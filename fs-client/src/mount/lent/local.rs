@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 
 use tokio::time::Instant;
 use wire::id::Ino;
-use wire::meta::Name;
+use wire::meta::{Name, Place};
 
 use super::Lent;
 use super::names::{Loan, Target};
@@ -81,6 +81,10 @@ impl LocalChange {
 impl Observer for LocalChange {
     fn succeeded(&mut self) {
         self.is_applied = true;
+        if let [source, target] = &self.entries[..] {
+            let place = |entry: &Entry| Place { parent: entry.dir, name: entry.name.clone() };
+            locked(&self.lent.places).rename(place(source), place(target), self.exchanges);
+        }
     }
 }
 

@@ -9,7 +9,9 @@
 //! | `names` | the lent names of one directory; it does no I/O |
 //! | `gate` | holds a directory's attributes back while the kernel may have a wrong name in it |
 //! | `local` | changes of names by this kernel |
-//! | `moves` | directories that another machine has moved |
+//! | `places` | the entry under which the kernel has each directory; it does no I/O |
+//! | `moves` | lets a rename find a directory that another machine has moved |
+//! | `follow` | follows such a directory without any call |
 //!
 //! 1. The mount invalidates lent attributes before the client acknowledges their recall. That waits for no lock of the
 //!    kernel (`tests`: `another_mount_sees_every_change_of_what_it_has_lent`).
@@ -20,10 +22,12 @@
 //! 4. The kernel checks ownership without a refresh. A name is therefore right only while the kernel has the permissions
 //!    of its inode (`calls_by_path_follow_the_present_owner`).
 
+mod follow;
 mod gate;
 mod local;
 mod moves;
 mod names;
+mod places;
 mod refresh;
 mod replies;
 mod rights;
@@ -38,14 +42,17 @@ use tokio::time::Instant;
 use wire::id::Ino;
 use wire::meta::{Attr, Name};
 
+use super::held::Held;
 use super::kernel::{KernelPages, Notifier};
 use super::lookups::Lookups;
 use super::root::{Root, node_of};
 use crate::client::{Borrower, Client, Cover, PageCache};
 use crate::locked;
-use crate::timing::{LOAN_MARGIN, LOAN_OVERRUN};
+use crate::timing::LOAN_OVERRUN;
+pub(super) use follow::parked;
 use local::Returning;
 use names::LentNames;
+use places::Places;
 use refresh::Recalled;
 pub(super) use replies::AttrReply;
 use rights::KernelRights;
@@ -71,8 +78,6 @@ struct Shard {
     directories: HashMap<Ino, LentNames>,
     /// The lent names of each inode, each with the end of its loan.
     names_of: HashMap<Ino, HashMap<(Ino, Name), Instant>>,
-    /// The parent under which the kernel has each directory.
-    parents: HashMap<Ino, Ino>,
 }
 
 impl Shard {
@@ -110,6 +115,9 @@ pub(super) struct Lent {
     kernel: OnceLock<Notifier>,
     is_suspended: AtomicBool,
     rights: KernelRights,
+    /// Locked before `rights`.
+    places: Mutex<Places>,
+    pub(super) held: Held,
     /// Locked after the leases and the delegations. An invalidation of attributes runs under this lock, so that a second
     /// recall does not overtake it.
     shards: [Mutex<Shard>; SHARDS],
@@ -139,6 +147,8 @@ impl Lent {
         lookups: Arc<Lookups>,
     ) -> Lent {
         Lent {
+            held: Held::new(client.clone()),
+            places: Mutex::default(),
             client,
             root,
             pages,
@@ -180,10 +190,23 @@ impl Lent {
 
     /// The kernel has dropped so many of the entries that it got for an inode.
     pub(super) fn forget_lookups(&self, ino: Ino, lookups: u64) {
-        let mut shard = self.shard(ino);
+        let mut places = locked(&self.places);
         if self.rights.forget(ino, lookups) {
-            shard.parents.remove(&ino);
+            places.remove(ino);
+            self.held.forget(ino);
         }
+    }
+
+    /// An inode may have lost its lease, or its last link.
+    pub(super) fn suspect(&self, ino: Ino) {
+        if self.rights.has(ino) != Some(false) {
+            self.held.suspect(ino);
+        }
+    }
+
+    /// Keeps the inodes that processes hold, and follows their directories. It never returns.
+    pub(super) async fn follow_holders(self: Arc<Self>) {
+        tokio::join!(self.held.check_suspects(), self.held.keep_scanning(&self.calls), self.follow_moves());
     }
 
     /// Whether the kernel has checked a request that has just arrived against this owner, group and special bits.
@@ -299,6 +322,7 @@ impl Borrower for Lent {
     }
 
     fn uncover(&self, ino: Ino) {
+        self.suspect(ino);
         let names = self.shard(ino).names_of.get(&ino).cloned();
         for (dir, name) in names.into_iter().flat_map(HashMap::into_keys) {
             self.change_names(dir, |names| names.uncover_name(&name, Instant::now()));

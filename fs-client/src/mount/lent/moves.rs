@@ -11,29 +11,26 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use wire::id::Ino;
-use wire::meta::{Attr, FileKind, Name};
+use wire::meta::{Attr, FileKind, Name, Place};
 
 use super::Lent;
+use crate::locked;
 use crate::mount::root::node_of;
 
 /// The longest time for which a move closes a gate.
-const MOVE_LIMIT: Duration = Duration::from_secs(1);
+pub(super) const MOVE_LIMIT: Duration = Duration::from_secs(1);
 
 impl Lent {
-    /// Records the parent of a directory before a reply with its entry. Returns whether the kernel has it elsewhere.
-    pub(in crate::mount) fn place(&self, attr: &Attr, parent: Ino) -> bool {
-        attr.kind == FileKind::Directory
-            && self.shard(attr.ino).parents.insert(attr.ino, parent).is_some_and(|before| before != parent)
-    }
-
-    /// This kernel has moved an inode to `parent`.
-    pub(in crate::mount) fn renamed(&self, ino: Ino, parent: Ino) {
-        self.shard(ino).parents.entry(ino).and_modify(|before| *before = parent);
+    /// Records the place of a directory before a reply with its entry. Returns whether the kernel has it under another
+    /// parent.
+    pub(in crate::mount) fn place(&self, attr: &Attr, parent: Ino, name: &Name) -> bool {
+        let set = || locked(&self.places).set(attr.ino, Place { parent, name: name.clone() });
+        attr.kind == FileKind::Directory && set().is_some_and(|before| before != parent)
     }
 
     /// Rule 1, before the reply to a lookup.
     pub(super) fn close_if_moved(self: &Arc<Self>, (dir, name): (Ino, &Name), attr: &Attr) {
-        if self.place(attr, dir) {
+        if self.place(attr, dir, name) {
             let (mut shard, until) = (self.shard(dir), Instant::now() + MOVE_LIMIT);
             shard.directories.entry(dir).or_default().close_for_move(self.next_obstacle(), name, until);
             self.take_back(&mut shard, dir);

@@ -212,6 +212,9 @@ impl Lent {
         };
         self.pages.show(attr);
         let until = offer.attributes(attr, ReplyKind::ByName);
+        if until.is_none() && self.client.cover_of(attr).is_none() {
+            self.suspect(attr.ino);
+        }
         reply.entry(node_of(attr.ino, self.root), time_left(name_until), time_left(until), attr);
     }
 

@@ -14,7 +14,6 @@
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard};
-use std::time::Duration;
 
 use tokio::time::Instant;
 use wire::id::Ino;
@@ -145,6 +144,12 @@ impl KernelRights {
             shard.shrink_to(2 * len);
         }
         true
+    }
+
+    /// Whether the kernel has an inode. `None` if only the kernel knows.
+    pub(super) fn has(&self, ino: Ino) -> Option<bool> {
+        let is_listed = self.shard(ino).contains_key(&ino);
+        (is_listed || !self.is_inherited.load(Ordering::Relaxed)).then_some(is_listed)
     }
 
     /// Whether the kernel has these permissions or lacks the inode. `None` if only the kernel knows.

@@ -24,7 +24,6 @@ use wire::timing::REQUEST_APPLIED_WITHIN;
 
 use crate::config::Ttls;
 
-
 #[derive(Debug, Clone, Copy)]
 struct LiveSession {
     class: SessionClass,

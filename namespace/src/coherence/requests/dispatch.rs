@@ -41,6 +41,8 @@ impl Coherence {
                 Ok(self.may_drop_locks(session.ok_or(Status::Malformed)?, handle))
             }
             FsRequest::Watch { dir, after, max, wait_ms } => self.tree.watch(dir, after, max, wait_ms).await,
+            FsRequest::AwaitMoves(after) => self.tree.await_moves(after.0).await,
+            FsRequest::EntryOf(dir) => self.tree.entry_of(dir.0).await,
             _ => self.query_with_glimpses(session, &request).await,
         }
     }

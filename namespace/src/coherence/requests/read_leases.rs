@@ -114,8 +114,10 @@ impl Coherence {
             FsRequest::Lease(
                 LeaseRequest::Glimpsed(_) | LeaseRequest::Opens { .. } | LeaseRequest::Layers(_)
             ) | FsRequest::GetInline(_)
+                | FsRequest::AwaitMoves(_)
+                | FsRequest::EntryOf(_)
         ) {
-            // These show the client no change that it does not know.
+            // These show the client's programs no change. A mount follows a move with lookups, which wait.
             return (self.fs(header, request).await, Bytes::new());
         }
         if let Err(status) = self.wait_out_pause(header, &request).await {

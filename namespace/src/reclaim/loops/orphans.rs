@@ -11,7 +11,8 @@ use std::time::{Duration, SystemTime};
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 use wire::id::Ino;
-use wire::meta::{RecalledFor, Timestamp};
+use wire::meta::{FileKind, RecalledFor, Timestamp};
+use wire::timing::{OWN_USE_REPORTED_WITHIN, USE_REPORTED_WITHIN};
 
 use crate::bricks::leader::throttle::Throttle;
 use crate::coherence::replicated::write_leases;
@@ -24,16 +25,13 @@ use crate::store::records::Inode;
 use crate::store::{Read, keys};
 use crate::txn::load;
 
-/// An orphan is freed only at this age, so that files which are unlinked in a row are freed together. The time is short
-/// because an orphan still counts toward its owner's usage.
-const MIN_AGE: Duration = Duration::from_millis(20);
 /// The pause after a pass that deferred many orphans, because each pass examines all of them again.
 const BUSY_PAUSE: Duration = Duration::from_millis(250);
 const MANY_DEFERRED: usize = 64;
 
 /// Runs until the leader term ends.
 pub async fn run(reclaim: Arc<Reclaim>, mut stop: Stop) {
-    let (mut throttle, mut pause) = (Throttle::default(), MIN_AGE);
+    let (mut throttle, mut pause) = (Throttle::default(), OWN_USE_REPORTED_WITHIN);
     loop {
         tokio::select! {
             () = stopped(&mut stop) => return,
@@ -52,7 +50,9 @@ pub async fn run(reclaim: Arc<Reclaim>, mut stop: Stop) {
             }
         }
         match pass(&reclaim, &mut throttle, &mut stop).await {
-            Ok(deferred) => pause = if deferred < MANY_DEFERRED { MIN_AGE } else { BUSY_PAUSE },
+            Ok(deferred) => {
+                pause = if deferred < MANY_DEFERRED { OWN_USE_REPORTED_WITHIN } else { BUSY_PAUSE }
+            }
             Err(error) => drop(reclaim.ctx.store_failed(&error)),
         }
     }
@@ -112,17 +112,17 @@ async fn pass(reclaim: &Reclaim, throttle: &mut Throttle, stop: &mut Stop) -> Re
     }
 }
 
-/// Whether the inode may have just lost its last link. A client that held a read lease on it may have opened it without
-/// a request, and has a second to report that.
+/// Whether the inode may have just lost its last link. A client can use it without a request, and has some time to report
+/// that.
 fn is_young(reclaim: &Reclaim, ino: Ino) -> Result<bool, Error> {
     if reclaim.coherence.read_leases().was_just_recalled(ino, Instant::now()) {
         return Ok(true);
     }
+    let Some(inode) = load::<Inode>(&*reclaim.ctx.db, &keys::inode(ino))? else { return Ok(false) };
+    let min_age = if inode.kind == FileKind::File { OWN_USE_REPORTED_WITHIN } else { USE_REPORTED_WITHIN };
     let now = SystemTime::now();
     // A `ctime` in the future comes from another clock.
-    let young = Timestamp::from(now - MIN_AGE)..=Timestamp::from(now);
-    let inode: Option<Inode> = load(&*reclaim.ctx.db, &keys::inode(ino))?;
-    Ok(inode.is_some_and(|inode| young.contains(&inode.ctime)))
+    Ok((Timestamp::from(now - min_age)..=Timestamp::from(now)).contains(&inode.ctime))
 }
 
 fn page(reclaim: &Reclaim, from: Ino) -> Result<Vec<Ino>, Error> {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use wire::id::{DirCookie, Ino, SessionId};
-use wire::meta::{FileKind, FsReply, MAX_LINKS, MAX_SYMLINK_BYTES, Name, NewInode, What};
+use wire::meta::{FileKind, FsReply, MAX_LINKS, MAX_SYMLINK_BYTES, Move, Name, NewInode, What};
 use wire::status::FsError;
 
 use crate::store::records::{BackLink, Entry, Inode, Listed, encode};
@@ -304,6 +304,7 @@ pub fn drop_link(txn: &mut Txn<'_>, ino: Ino) -> TxnResult<()> {
         FileKind::Directory => {
             // Wakes the watches, so that they report the removal of the directory.
             txn.effects.changed.push(ino);
+            txn.effects.moves.push(Move { dir: ino, is_removed: true });
             trash::forget(txn, ino, inode.parent);
             classes::forget(txn, ino)?;
             forget_delegation(txn, ino);

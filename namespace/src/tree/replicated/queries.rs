@@ -11,7 +11,7 @@ use bytes::Bytes;
 use wire::id::{DirCookie, Ino};
 use wire::meta::{
     DirEntry, FLAGS_XATTR, FileKind, FsReply, FsRequest, List, MAX_DIR_ENTRIES, MAX_QUOTAS, Name, Page,
-    PageStart, QuotaOf,
+    PageStart, Place, QuotaOf,
 };
 use wire::status::{FsError, Status};
 
@@ -126,6 +126,17 @@ fn entries_after(state: &dyn Read, ino: Ino, after: DirCookie, max: u32) -> TxnR
         Ok(ControlFlow::Continue(()))
     })?;
     Ok((entries, end))
+}
+
+/// The newest entry of an inode, which for a directory is its only one. `state` must not change meanwhile.
+///
+/// # Errors
+/// [`FsError::Stale`] if the inode has no entry.
+pub fn place(state: &dyn Read, ino: Ino) -> TxnResult<Place> {
+    let link = load::<BackLink>(state, &keys::back_link(ino))?.ok_or(FsError::Stale)?;
+    let listed = load::<Listed>(state, &keys::listed(link.parent, link.cookie))?;
+    let listed = listed.filter(|listed| listed.ino == ino).ok_or(FsError::Stale)?;
+    Ok(Place { parent: link.parent, name: listed.name })
 }
 
 /// The path of an inode from the root, through its newest entry. `None` if it has no entry or the path is unknown.

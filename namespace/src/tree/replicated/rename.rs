@@ -5,7 +5,7 @@
 //! program that renames every entry that it lists terminates.
 
 use wire::id::Ino;
-use wire::meta::{FileKind, FsReply, Name, NewInode, RenameMode, What};
+use wire::meta::{FileKind, FsReply, Move, Name, NewInode, RenameMode, What};
 use wire::status::FsError;
 
 use crate::store::records::{Entry, Inode};
@@ -67,6 +67,9 @@ pub fn record_from(txn: &mut Txn<'_>, from: (Ino, &Name), source: Entry, to: (In
 
 /// Records the change event for the new name of a renamed inode.
 pub fn record_to(txn: &mut Txn<'_>, from: (Ino, &Name), source: Entry, to: (Ino, &Name)) -> TxnResult<()> {
+    if source.kind == FileKind::Directory {
+        txn.effects.moves.push(Move { dir: source.ino, is_removed: false });
+    }
     let what = What::RenameTo { dir: from.0, name: from.1.clone() };
     journal::record(txn, to.0, to.1, (source.ino, source.kind), what)
 }

@@ -9,7 +9,7 @@ use crate::layout::FileLayout;
 use crate::meta::volume::VolumeReply;
 use crate::meta::{
     Attr, ChangedEntries, Changes, DelegatedDirs, FileKind, FileState, InlineData, LeasedPage, LockHeld,
-    LockKind, LockPlace, Name, Page, Quota, Timestamp, TrashSetting,
+    LockKind, LockPlace, Moves, Name, Page, Place, Quota, Timestamp, TrashSetting,
 };
 use crate::status::FsError;
 use crate::version::{Added, Since};
@@ -190,6 +190,10 @@ pub enum FsReply {
     Delegations(Added<4, Box<DelegatedDirs>>),
     /// The reply to a request about volumes.
     Volume(Added<4, Box<VolumeReply>>),
+    /// The directories that have left their places.
+    Moves(Added<5, Moves>),
+    /// The place of a directory.
+    Place(Added<5, Place>),
 }
 
 impl From<VolumeReply> for FsReply {

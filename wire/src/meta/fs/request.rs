@@ -441,6 +441,11 @@ pub enum FsRequest {
     /// Reports that overloaded bricks delay the release of a recalled write lease. For some seconds, the leader then
     /// answers requests that have waited too long with [`Overloaded`](crate::status::Status::Overloaded). -> `Done`
     ReportOverload(Added<5, ()>),
+    /// Long poll for the directories that are moved or removed after a position. Without a position it returns at once.
+    /// -> `Moves`
+    AwaitMoves(Added<5, Option<crate::meta::MovesPosition>>),
+    /// Reads the place of a directory other than the root. It recalls no delegation. -> `Place`
+    EntryOf(Added<5, Ino>),
 }
 
 impl FsRequest {
@@ -521,6 +526,8 @@ impl FsRequest {
             | ListDirs(_)
             | InSnapshot(_)
             | ReportOverload(_)
+            | AwaitMoves(_)
+            | EntryOf(_)
             | TakeAppendLease { .. }
             | ReleaseAppendLease { .. } => false,
             Open { access, .. } | Close { access, .. } => *access == Access::Write,

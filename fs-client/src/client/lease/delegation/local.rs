@@ -1,7 +1,6 @@
 //! Operations that run locally under a delegation. `None` means that the operation must go to the namespace.
 
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout, timeout_at};

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use wire::id::Ino;
+use wire::timing::USE_REPORTED_WITHIN;
 
 /// Inodes map to buckets by their number. A change of one inode counts as a change of all in its bucket.
 const BUCKETS: usize = 1 << 16;
@@ -89,7 +90,7 @@ impl RecentChanges {
     }
 
     pub(super) fn was_just_recalled(&self, ino: Ino, now: Instant) -> bool {
-        self.buckets[index(ino)].was_recalled_within(MAX_PAUSE, now)
+        self.buckets[index(ino)].was_recalled_within(USE_REPORTED_WITHIN, now)
     }
 
     pub(super) fn may_have_changed(&self, ino: Ino, read: u64) -> bool {

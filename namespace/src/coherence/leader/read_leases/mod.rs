@@ -39,8 +39,8 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use wire::id::{Ino, SessionId};
 use wire::meta::{ChangedEntries, MAX_READ_LEASES};
-use wire::version::NAMED_RECALLS;
 use wire::timing::LEASE_AT_LEADER;
+use wire::version::NAMED_RECALLS;
 
 use crate::store::Batch;
 use changes::{MAX_PAUSE, RecentChanges};

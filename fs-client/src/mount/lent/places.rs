@@ -1,0 +1,81 @@
+//! The entry under which the kernel has each directory. It does no I/O.
+
+use std::collections::HashMap;
+
+use wire::id::Ino;
+use wire::meta::Place;
+
+#[derive(Debug, Default)]
+pub(super) struct Places {
+    places: HashMap<Ino, Place>,
+    /// The last directory that the kernel has got under each entry. It has dropped any earlier one from there.
+    occupants: HashMap<Place, Ino>,
+}
+
+impl Places {
+    pub(super) fn get(&self, dir: Ino) -> Option<&Place> {
+        self.places.get(&dir)
+    }
+
+    /// Whether another directory has taken the place of this one.
+    pub(super) fn is_replaced(&self, dir: Ino) -> bool {
+        self.get(dir).is_some_and(|place| self.occupants.get(place) != Some(&dir))
+    }
+
+    /// Returns the parent that the directory had before.
+    pub(super) fn set(&mut self, dir: Ino, place: Place) -> Option<Ino> {
+        let before = self.remove(dir);
+        self.occupants.insert(place.clone(), dir);
+        self.places.insert(dir, place);
+        before
+    }
+
+    /// Returns the parent that the directory had.
+    pub(super) fn remove(&mut self, dir: Ino) -> Option<Ino> {
+        let place = self.places.remove(&dir)?;
+        if self.occupants.get(&place) == Some(&dir) {
+            self.occupants.remove(&place);
+        }
+        Some(place.parent)
+    }
+
+    /// Follows a rename through this kernel.
+    pub(super) fn rename(&mut self, from: Place, to: Place, exchanges: bool) {
+        let source = self.occupants.get(&from).copied();
+        let target = self.occupants.get(&to).copied().filter(|_| exchanges);
+        for (dir, place) in [(source, to), (target, from)] {
+            if let Some(dir) = dir {
+                self.set(dir, place);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use wire::meta::Name;
+
+    use super::*;
+
+    fn at(name: &'static str) -> Place {
+        Place { parent: Ino::ROOT, name: Name::new(name.as_bytes()).unwrap() }
+    }
+
+    #[test]
+    fn renames_move_and_replace_directories() {
+        let mut places = Places::default();
+        places.set(Ino(5), at("a"));
+        places.set(Ino(6), at("b"));
+        places.rename(at("a"), at("b"), true);
+        assert_eq!([places.get(Ino(5)), places.get(Ino(6))], [Some(&at("b")), Some(&at("a"))]);
+        assert!(!places.is_replaced(Ino(5)) && !places.is_replaced(Ino(6)));
+
+        places.rename(at("a"), at("b"), false);
+        assert!(places.is_replaced(Ino(5)) && !places.is_replaced(Ino(6)));
+        places.remove(Ino(5));
+        assert!(!places.is_replaced(Ino(6)));
+        places.remove(Ino(6));
+        assert!(places.occupants.is_empty());
+    }
+}
