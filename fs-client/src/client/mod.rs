@@ -26,6 +26,6 @@ pub(crate) use file::InUse;
 pub use file::{File, Lock, OpenOptions, SyncMode};
 pub(crate) use lease::blank_attr;
 pub(crate) use lease::{Borrower, Cover, Listed, ListedEntry, OpenDir, SeenLosses, guards};
-pub(crate) use page_cache::{CachedFile, Change, Kernel, PageCache, PendingChange, Probe};
+pub(crate) use page_cache::{Blocking, CachedFile, Change, Kernel, PageCache, PendingChange, Probe};
 pub use rpc::LayerReader;
 pub(crate) use rpc::{Contact, LongPoll, RAW_NAME, SnapshotDir, is_virtual};

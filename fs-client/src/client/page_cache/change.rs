@@ -7,20 +7,22 @@ use std::task::Poll;
 
 use super::POLL_PERIOD;
 use super::file::CachedFile;
+use super::source::Source;
 use super::view::{Change, Purge};
+use crate::client::api::Client;
 
 /// A change that has succeeded, and has no reply yet.
 #[derive(Debug)]
 #[must_use]
-pub(crate) struct PendingChange {
-    file: Arc<CachedFile>,
+pub(crate) struct PendingChange<S: Source = Client> {
+    file: Arc<CachedFile<S>>,
     change: Change,
     /// Ready when the view has the change, with the drop that is still to be done.
     purge: Poll<Option<Purge>>,
 }
 
-impl PendingChange {
-    pub(crate) fn new(file: Arc<CachedFile>, change: Change) -> Self {
+impl<S: Source> PendingChange<S> {
+    pub(crate) fn new(file: Arc<CachedFile<S>>, change: Change) -> Self {
         Self { purge: file.try_record(change), file, change }
     }
 

@@ -10,17 +10,19 @@ use std::ops::Range;
 use std::sync::mpsc::Receiver;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Poll;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{OwnedMutexGuard, RwLock, RwLockReadGuard};
+use tokio::time::Instant;
 use wire::id::Ino;
 use wire::meta::Attr;
 
+use super::source::Source;
 use super::view::{Change, KernelView, Purge};
 use super::{Kernel, POLL_PERIOD, Probe, page_start};
-use crate::client::api::{Client, Reader};
-use crate::client::file::{Content, File, Inode};
+use crate::client::api::Client;
+use crate::client::file::{Content, Inode};
 use crate::error::Error;
 use crate::locked;
 
@@ -35,8 +37,8 @@ const LOCKED_PAGE_WAIT: Duration = Duration::from_millis(100);
 
 /// The kernel's cache of one open file.
 #[derive(Debug)]
-pub(crate) struct CachedFile {
-    client: Client,
+pub(crate) struct CachedFile<S: Source = Client> {
+    client: S,
     kernel: Arc<dyn Kernel>,
     inode: Arc<Inode>,
     view: Mutex<KernelView>,
@@ -50,12 +52,12 @@ pub(crate) struct CachedFile {
 
 /// A read into the pages. It is dropped after its reply.
 #[derive(Debug)]
-pub(crate) struct PageRead {
-    file: Arc<CachedFile>,
+pub(crate) struct PageRead<S: Source> {
+    file: Arc<CachedFile<S>>,
     range: Range<u64>,
 }
 
-impl PageRead {
+impl<S: Source> PageRead<S> {
     fn len(&self) -> usize {
         (self.range.end - self.range.start) as usize
     }
@@ -66,14 +68,14 @@ impl PageRead {
     }
 }
 
-impl Drop for PageRead {
+impl<S: Source> Drop for PageRead<S> {
     fn drop(&mut self) {
         self.file.view().end_read(&self.range, Instant::now());
     }
 }
 
-impl CachedFile {
-    pub(super) fn new(client: Client, kernel: Arc<dyn Kernel>, inode: Arc<Inode>, view: KernelView) -> Self {
+impl<S: Source> CachedFile<S> {
+    pub(super) fn new(client: S, kernel: Arc<dyn Kernel>, inode: Arc<Inode>, view: KernelView) -> Self {
         let (turn, requests, failed_writer) = Default::default();
         Self { client, kernel, inode, view: Mutex::new(view), turn, requests, failed_writer }
     }
@@ -86,13 +88,12 @@ impl CachedFile {
         locked(&self.view)
     }
 
-    /// Runs work that blocks in the kernel.
-    async fn blocking<T: Send + 'static>(
+    /// Runs work that blocks in the kernel. It outlives a caller that is dropped, so it has to own the turn that it needs.
+    async fn blocking<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
         self: &Arc<Self>,
-        work: impl FnOnce(&CachedFile) -> T + Send + 'static,
+        work: impl FnOnce(Arc<Self>) -> F,
     ) -> Result<T, Error> {
-        let file = self.clone();
-        self.client.runtime().spawn_blocking(move || work(&file)).await.map_err(|_| Error::Stopping)
+        self.client.spawn_blocking(work(self.clone())).await.map_err(|_| Error::Stopping)
     }
 
     /// Counts a read or write while it waits for the network.
@@ -237,24 +238,33 @@ impl CachedFile {
         self: &Arc<Self>,
         work: impl FnOnce(&dyn Fn(u64)) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let _turn = self.turn.lock().await;
+        let turn = self.turn.clone().lock_owned().await;
         self.until_unlocked().await;
-        self.blocking(move |file| work(&|size| file.drop_stale_pages(size, None))).await
+        let file = self.clone();
+        let task = self.client.runtime().spawn_blocking(move || {
+            let _turn = turn;
+            work(&|size| file.client.runtime().block_on(file.drop_stale_pages(size, None)))
+        });
+        task.await.map_err(|_| Error::Stopping)
     }
 
     /// Gives the kernel a size, and the pages of `content` if a read is waiting.
     async fn update(
         self: &Arc<Self>,
-        _turn: OwnedMutexGuard<()>,
+        turn: OwnedMutexGuard<()>,
         size: u64,
         content: Option<Content>,
         deadline: Instant,
     ) -> Result<io::Result<()>, Error> {
         self.until_unlocked().await;
-        self.blocking(move |file| file.correct(size, content.as_ref(), deadline)).await
+        self.blocking(move |file| async move {
+            let _turn = turn;
+            file.correct(size, content.as_ref(), deadline).await
+        })
+        .await
     }
 
-    fn correct(&self, mut size: u64, content: Option<&Content>, deadline: Instant) -> io::Result<()> {
+    async fn correct(&self, mut size: u64, content: Option<&Content>, deadline: Instant) -> io::Result<()> {
         let foreign_writes =
             content.map_or_else(|| self.foreign_writes(size), |content| content.foreign_writes);
         let has_size = {
@@ -263,11 +273,11 @@ impl CachedFile {
             size = if foreign_writes == Some(progress.foreign_writes) { progress.size } else { size };
             view.has_size(size, foreign_writes)
         };
-        self.drop_stale_pages(size, content);
+        self.drop_stale_pages(size, content).await;
         if has_size && content.is_some() {
             return Ok(());
         }
-        let probe = self.kernel.probe(self.inode.ino)?;
+        let probe = self.kernel.probe(self.inode.ino).await?;
         let mut has_fetched = false;
         // The waiting reply is void now. If it was for a permission check, the kernel gets the mode from the fetch.
         while self.measure(&*probe)? != size || (content.is_none() && !has_fetched) {
@@ -275,10 +285,10 @@ impl CachedFile {
                 if Instant::now() >= deadline {
                     return Err(io::Error::other("a write to the file is in progress"));
                 }
-                std::thread::sleep(POLL_PERIOD);
+                self.client.pause().await;
             }
-            size = probe.fetch().recv().map_err(io::Error::other)??;
-            self.drop_stale_pages(size, content);
+            size = probe.fetch().await?;
+            self.drop_stale_pages(size, content).await;
         }
         Ok(())
     }
@@ -293,7 +303,7 @@ impl CachedFile {
     }
 
     /// Drops all pages if they are older than `content`, or if the kernel may not take `size` with them.
-    fn drop_stale_pages(&self, size: u64, content: Option<&Content>) {
+    async fn drop_stale_pages(&self, size: u64, content: Option<&Content>) {
         let purge = {
             let mut view = self.view();
             if view.show(size) && content.is_none_or(|content| view.are_pages_current(content)) {
@@ -301,9 +311,9 @@ impl CachedFile {
             }
             view.purge(0, size)
         };
-        self.kernel.drop_pages(self.inode.ino, 0..u64::MAX);
+        self.kernel.drop_pages(self.inode.ino, 0..u64::MAX).await;
         while self.view().is_size_held(Instant::now()) {
-            std::thread::sleep(POLL_PERIOD);
+            self.client.pause().await;
         }
         self.view().purged(purge, content);
     }
@@ -315,8 +325,12 @@ impl CachedFile {
 
     /// Makes the kernel write back the stores of mappings, by dropping all pages.
     pub(crate) async fn drop_pages(self: &Arc<Self>) -> Result<(), Error> {
+        self.drop_range(0..u64::MAX).await
+    }
+
+    async fn drop_range(self: &Arc<Self>, range: Range<u64>) -> Result<(), Error> {
         self.until_unlocked().await;
-        self.blocking(|file| file.kernel.drop_pages(file.inode.ino, 0..u64::MAX)).await
+        self.blocking(move |file| async move { file.kernel.drop_pages(file.inode.ino, range).await }).await
     }
 
     /// Whether [`CachedFile::catch_up`] may have something to do.
@@ -364,25 +378,26 @@ impl CachedFile {
         if !self.view().lack_foreign_writes(&content) {
             return Ok(());
         }
-        let _turn = self.turn.lock().await;
+        let turn = self.turn.clone().lock_owned().await;
         self.until_unlocked().await;
-        self.blocking(move |file| {
+        self.blocking(move |file| async move {
+            let _turn = turn;
             let size = file.view().allowed();
-            file.drop_stale_pages(size, Some(&content));
+            file.drop_stale_pages(size, Some(&content)).await;
         })
         .await
     }
 
     /// Records the arrival of a read into the pages.
-    pub(crate) fn begin_read(self: &Arc<Self>, offset: u64, len: u32) -> PageRead {
+    pub(crate) fn begin_read(self: &Arc<Self>, offset: u64, len: u32) -> PageRead<S> {
         let range = offset..offset.saturating_add(len.into());
         self.view().read_pages(range.clone());
         PageRead { file: self.clone(), range }
     }
 
     /// The data for that read, if memory has it and the reply need not wait.
-    pub(crate) fn try_fill(&self, file: &Arc<File>, read: &PageRead) -> Option<Bytes> {
-        let bytes = self.client.try_read_for(Reader::Plain, file, read.range.start, read.len())?;
+    pub(crate) fn try_fill(&self, file: &S::File, read: &PageRead<S>) -> Option<Bytes> {
+        let bytes = self.client.try_read_pages(file, read.range.start, read.len())?;
         read.accepts(&bytes).then_some(bytes)
     }
 
@@ -390,14 +405,14 @@ impl CachedFile {
     /// has fallen. Returns `None` if it may not stay there: a write that waits for one of these pages prevents that.
     pub(crate) async fn fill(
         self: &Arc<Self>,
-        file: &Arc<File>,
-        read: &PageRead,
+        file: &S::File,
+        read: &PageRead<S>,
     ) -> Result<Option<Bytes>, Error> {
         let (offset, len) = (read.range.start, read.len());
         let (begun, mut waits) = (Instant::now(), LOWERING_WAITS_MS.into_iter().map(Duration::from_millis));
         loop {
             let request = self.request().await;
-            let bytes = self.client.read_for(Reader::Plain, file, offset, len).await?;
+            let bytes = self.client.read_pages(file, offset, len).await?;
             drop(request);
             let end = offset + bytes.len() as u64;
             if read.accepts(&bytes) {
@@ -407,8 +422,10 @@ impl CachedFile {
                 continue;
             }
             let Some(wait) = waits.next() else { return Ok(None) };
-            let _turn = self.turn.try_lock().ok();
-            match self.blocking(move |file| file.lower_size(end, wait)).await? {
+            let turn = self.turn.clone().try_lock_owned().ok();
+            let (lowered, _turn) =
+                self.blocking(move |file| async move { (file.lower_size(end, wait).await, turn) }).await?;
+            match lowered {
                 Err(error) if error.kind() != io::ErrorKind::TimedOut => {
                     return Err(self.uncorrected(begun, &error));
                 }
@@ -420,8 +437,8 @@ impl CachedFile {
         }
     }
 
-    fn lower_size(&self, end: u64, wait: Duration) -> io::Result<()> {
-        let probe = self.kernel.probe(self.inode.ino)?;
+    async fn lower_size(&self, end: u64, wait: Duration) -> io::Result<()> {
+        let probe = self.kernel.probe(self.inode.ino).await?;
         // The fetch cannot be awaited. After it has set the size, it waits for the pages of this read.
         let (until, mut fetch, mut call) = (Instant::now() + wait, None, None);
         loop {
@@ -434,7 +451,7 @@ impl CachedFile {
             if self.view().may_pad(end) || Instant::now() >= until {
                 return Ok(());
             }
-            std::thread::sleep(POLL_PERIOD);
+            self.client.pause().await;
         }
     }
 
@@ -450,19 +467,20 @@ impl CachedFile {
 
     /// Runs that drop.
     pub(super) async fn purge(self: &Arc<Self>, change: Change, purge: Purge) {
-        if let Err(error) = self.blocking(move |file| file.drop_for(change, purge)).await {
+        if let Err(error) = self.blocking(move |file| async move { file.drop_for(change, purge).await }).await
+        {
             tracing::debug!(%error, "could not drop the last pages of a file");
         }
     }
 
     /// Rule 1. The kernel keeps the last page of a write locked until the reply, if it lacks the rest of that page.
-    fn drop_for(&self, change: Change, purge: Purge) {
+    async fn drop_for(&self, change: Change, purge: Purge) {
         let (ino, from) = (self.inode.ino, purge.from);
         let last =
             if let Change::Write { end, .. } = change { page_start(end - 1).max(from) } else { u64::MAX };
         for (range, patience) in [(from..last, LOCKED_PAGE_WAIT), (last..purge.to, Duration::ZERO)] {
             if !range.is_empty() {
-                self.kernel.drop_unlocked_pages(ino, range, patience);
+                self.kernel.drop_unlocked_pages(ino, range, patience).await;
             }
         }
         self.view().purged(purge, None);
@@ -477,8 +495,7 @@ impl CachedFile {
         }
         let file = self.clone();
         self.client.runtime().spawn(async move {
-            file.until_unlocked().await;
-            if let Err(error) = file.blocking(|file| file.kernel.drop_pages(file.inode.ino, range)).await {
+            if let Err(error) = file.drop_range(range).await {
                 tracing::debug!(%error, "could not drop the pages of a failed write");
             }
         });

@@ -6,6 +6,7 @@
 //! | `reads` | the reads in progress, which can keep the size from rising |
 //! | `file` | drops pages and corrects the size before a reply |
 //! | `change` | delays the reply to a change until the kernel may apply it |
+//! | `source` | what those ask of the client |
 //!
 //! 1. A read starts only when the kernel has the size and the pages of the data version that the file's lease names
 //!    (`tests`: `hosts_races`).
@@ -15,6 +16,7 @@
 mod change;
 mod file;
 mod reads;
+mod source;
 mod view;
 
 use std::collections::HashMap;
@@ -24,16 +26,18 @@ use std::sync::mpsc::Receiver;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use wire::id::Ino;
 use wire::meta::{Attr, FileKind};
 
 pub(crate) use change::PendingChange;
 pub(crate) use file::CachedFile;
+use source::Source;
 pub(crate) use view::Change;
 use view::{Bounds, KernelView};
 
 use super::api::Client;
-use super::file::{ContentToken, File};
+use super::file::{ContentToken, Inode};
 use crate::locked;
 use crate::timing::CHECK_PAGES_EVERY;
 
@@ -52,6 +56,10 @@ fn page_start(offset: u64) -> u64 {
     offset - offset % page_bytes()
 }
 
+/// A call that waits for the kernel. It may block the thread that polls it, so only the work of
+/// [`Source::spawn_blocking`] awaits one.
+pub(crate) type Blocking<'a, T> = BoxFuture<'a, T>;
+
 /// The means to change the kernel's cache. Each call makes the kernel ignore the attributes in replies to earlier
 /// requests, except in those to `SETATTR`, `LINK` and `CREATE`.
 pub(crate) trait Kernel: std::fmt::Debug + Send + Sync {
@@ -59,13 +67,13 @@ pub(crate) trait Kernel: std::fmt::Debug + Send + Sync {
     fn void_replies(&self, ino: Ino);
 
     /// Drops the pages that overlap a range. It blocks while one of them is locked.
-    fn drop_pages(&self, ino: Ino, range: Range<u64>);
+    fn drop_pages(&self, ino: Ino, range: Range<u64>) -> Blocking<'_, ()>;
 
     /// The same, but it returns if it finds a page locked after `patience`. The drop then ends in the background.
-    fn drop_unlocked_pages(&self, ino: Ino, range: Range<u64>, patience: Duration);
+    fn drop_unlocked_pages(&self, ino: Ino, range: Range<u64>, patience: Duration) -> Blocking<'_, ()>;
 
     /// Opens a file through the mount. It blocks, and fails with `TimedOut` while the kernel cannot walk the path.
-    fn probe(&self, ino: Ino) -> io::Result<Box<dyn Probe + '_>>;
+    fn probe(&self, ino: Ino) -> Blocking<'_, io::Result<Box<dyn Probe + '_>>>;
 
     /// Has a thread take the inode's lock, which each change holds, and send a request with it. The mount then calls
     /// [`Client::end_append`] and [`CachedFile::changes_have_ended`]. It never blocks.
@@ -75,12 +83,13 @@ pub(crate) trait Kernel: std::fmt::Debug + Send + Sync {
 }
 
 /// A file that the mount has opened through itself.
-pub(crate) trait Probe {
+pub(crate) trait Probe: Send + Sync {
     /// The kernel's size. This sends no request.
     fn size(&self) -> io::Result<u64>;
 
-    /// Makes the kernel request the attributes. The result is the size in the reply, which the kernel may have ignored.
-    fn fetch(&self) -> Receiver<io::Result<u64>>;
+    /// Makes the kernel request the attributes, even if nobody awaits the result. That is the size in the reply, which the
+    /// kernel may have ignored.
+    fn fetch(&self) -> Blocking<'static, io::Result<u64>>;
 }
 
 /// The sizes that the kernel may have of a closed file. Replies only widen them, because the kernel may ignore any reply.
@@ -92,15 +101,15 @@ struct Slot {
 }
 
 #[derive(Debug)]
-struct Table {
+struct Table<S: Source> {
     /// Each with the number of its handles.
-    open: HashMap<Ino, (Arc<CachedFile>, usize)>,
+    open: HashMap<Ino, (Arc<CachedFile<S>>, usize)>,
     /// The content of which the kernel may have pages.
     closed: HashMap<Ino, ContentToken>,
     slots: Vec<Option<Slot>>,
 }
 
-impl Table {
+impl<S: Source> Table<S> {
     /// The slot of a file. A file that has none takes it from another, and starts with `sizes`.
     fn slot(&mut self, ino: Ino, sizes: Bounds) -> &mut Slot {
         let slot = &mut self.slots[ino.0 as usize % SIZE_SLOTS];
@@ -111,24 +120,21 @@ impl Table {
 
 /// What one kernel caches of regular files.
 #[derive(Debug)]
-pub(crate) struct PageCache {
-    client: Client,
+pub(crate) struct PageCache<S: Source = Client> {
+    client: S,
     kernel: Arc<dyn Kernel>,
     /// Locked before a view, which is locked before an inode's state.
-    table: Mutex<Table>,
+    table: Mutex<Table<S>>,
 }
 
-impl PageCache {
-    pub(crate) fn new(client: Client, kernel: Arc<dyn Kernel>) -> Self {
+impl<S: Source> PageCache<S> {
+    pub(crate) fn new(client: S, kernel: Arc<dyn Kernel>) -> Self {
         let table = Table { open: HashMap::new(), closed: HashMap::new(), slots: vec![None; SIZE_SLOTS] };
-        // The client outlives the mount, and must not keep its device open.
-        let weak = Arc::downgrade(&kernel);
-        client.follow_appends(move |ino| weak.upgrade().iter().for_each(|it| drop(it.lock_inode(ino))));
         Self { client, kernel, table: Mutex::new(table) }
     }
 
     /// A file that is open.
-    pub(crate) fn get(&self, ino: Ino) -> Option<Arc<CachedFile>> {
+    pub(crate) fn get(&self, ino: Ino) -> Option<Arc<CachedFile<S>>> {
         locked(&self.table).open.get(&ino).map(|(file, _)| file.clone())
     }
 
@@ -138,7 +144,7 @@ impl PageCache {
     }
 
     /// The open files that pass a test.
-    pub(crate) fn files_that(&self, test: impl Fn(&CachedFile) -> bool) -> Vec<Arc<CachedFile>> {
+    pub(crate) fn files_that(&self, test: impl Fn(&CachedFile<S>) -> bool) -> Vec<Arc<CachedFile<S>>> {
         let mut files: Vec<_> = locked(&self.table).open.values().map(|(file, _)| file.clone()).collect();
         files.retain(|file| test(file));
         files
@@ -159,17 +165,17 @@ impl PageCache {
     }
 
     /// Records attributes before a reply, unless they are those of an open file. Returns that file.
-    pub(crate) fn show_if_closed(&self, attr: &Attr) -> Option<Arc<CachedFile>> {
+    pub(crate) fn show_if_closed(&self, attr: &Attr) -> Option<Arc<CachedFile<S>>> {
         self.record_if_closed(attr, None)
     }
 
     /// Records attributes before a reply to `SETATTR` or `LINK`, which the kernel applies without a check.
-    pub(crate) fn show_unchecked(&self, attr: &Attr, truncates: bool) -> Option<PendingChange> {
+    pub(crate) fn show_unchecked(&self, attr: &Attr, truncates: bool) -> Option<PendingChange<S>> {
         let change = Change::Attributes { size: attr.size, truncates };
         self.record_if_closed(attr, Some(change)).map(|file| PendingChange::new(file, change))
     }
 
-    fn record_if_closed(&self, attr: &Attr, change: Option<Change>) -> Option<Arc<CachedFile>> {
+    fn record_if_closed(&self, attr: &Attr, change: Option<Change>) -> Option<Arc<CachedFile<S>>> {
         if attr.kind != FileKind::File {
             return None;
         }
@@ -192,10 +198,11 @@ impl PageCache {
         locked(&self.table).slot(ino, Bounds::UNKNOWN);
     }
 
-    /// Counts a new handle. Returns whether the kernel is to keep its pages, which it never does
-    /// without `may_keep`.
-    pub(crate) fn opened(&self, file: &File, may_keep: bool) -> bool {
-        let (ino, token) = (file.ino(), file.token.filter(|_| may_keep));
+    /// Counts a new handle, which was opened at `content`. Returns whether the kernel is to keep its pages, which it
+    /// never does without `may_keep`.
+    pub(crate) fn opened(&self, inode: &Arc<Inode>, content: Option<ContentToken>, may_keep: bool) -> bool {
+        let ino = inode.ino;
+        let token = content.filter(|_| may_keep);
         let mut table = locked(&self.table);
         if let Some((cached, handles)) = table.open.get_mut(&ino) {
             *handles += 1;
@@ -205,19 +212,19 @@ impl PageCache {
         }
         let is_kept = table.closed.remove(&ino).is_some_and(|closed| Some(closed) == token);
         let Slot { sizes, unapplied, .. } = *table.slot(ino, Bounds::UNKNOWN);
-        let view = KernelView::opened(file.token, is_kept, sizes, file.inode.state().progress());
-        table.open.insert(ino, (self.cached_file(file, view.after(unapplied)), 1));
+        let view = KernelView::opened(content, is_kept, sizes, inode.state().progress());
+        table.open.insert(ino, (self.cached_file(inode, view.after(unapplied)), 1));
         is_kept
     }
 
     /// Counts a handle that another process has opened. The kernel may have any pages and any size.
-    pub(crate) fn adopt(&self, file: &File) {
-        let unknown = || (self.cached_file(file, KernelView::unknown()), 0);
-        locked(&self.table).open.entry(file.ino()).or_insert_with(unknown).1 += 1;
+    pub(crate) fn adopt(&self, inode: &Arc<Inode>) {
+        let unknown = || (self.cached_file(inode, KernelView::unknown()), 0);
+        locked(&self.table).open.entry(inode.ino).or_insert_with(unknown).1 += 1;
     }
 
-    fn cached_file(&self, file: &File, view: KernelView) -> Arc<CachedFile> {
-        Arc::new(CachedFile::new(self.client.clone(), self.kernel.clone(), file.inode.clone(), view))
+    fn cached_file(&self, inode: &Arc<Inode>, view: KernelView) -> Arc<CachedFile<S>> {
+        Arc::new(CachedFile::new(self.client.clone(), self.kernel.clone(), inode.clone(), view))
     }
 
     /// Stops counting a handle. `was_delivered` says that the kernel has had it.

@@ -9,7 +9,8 @@
 //! 3. A read that may wait for the size to fall holds nothing, because a held write would prevent that fall (the same).
 
 use std::ops::Range;
-use std::time::Instant;
+
+use tokio::time::Instant;
 
 use super::page_start;
 use crate::timing::SIZE_CHECKED_WITHIN;

@@ -12,7 +12,8 @@
 //!    (`a_change_keeps_the_upper_bound_until_its_call_has_ended`).
 
 use std::ops::Range;
-use std::time::Instant;
+
+use tokio::time::Instant;
 
 use super::reads::Reads;
 use super::{page_bytes, page_start};

@@ -25,7 +25,7 @@ use super::sqlite::SharedMemoryFiles;
 use super::trash;
 use super::volume::{self, ControlHandle};
 use crate::client::guards::{Scope, inherit};
-use crate::client::{Client, File, PageCache, PendingChange, is_virtual};
+use crate::client::{Client, File, Kernel, PageCache, PendingChange, is_virtual};
 use crate::config::{MountConfig, Sharing};
 use crate::error::Error;
 
@@ -138,6 +138,9 @@ impl Adapter {
     pub(crate) fn new(client: Client, root: Root, config: &MountConfig) -> Self {
         let (interrupts, kernel) = (Arc::<Interrupts>::default(), Arc::new(KernelPages::new(root)));
         client.take_leases(config.takes_delegations(client.sharing()));
+        // The client outlives the mount, and must not keep its device open.
+        let weak = Arc::downgrade(&kernel);
+        client.follow_appends(move |ino| weak.upgrade().iter().for_each(|it| drop(it.lock_inode(ino))));
         let (pages, lookups) =
             (Arc::new(PageCache::new(client.clone(), kernel.clone())), Arc::<Lookups>::default());
         Self {

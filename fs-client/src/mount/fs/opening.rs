@@ -37,7 +37,8 @@ impl Opener {
     fn register(&self, file: Arc<File>) -> (u64, OpenFlags) {
         let CachePolicy { can_map_direct, is_mappable_for_writing } = self.policy;
         let mut flags = self.policy.open_flags(file.options());
-        let is_kept = self.pages.opened(&file, !is_mappable_for_writing && !file.options().direct);
+        let may_keep = !is_mappable_for_writing && !file.options().direct;
+        let is_kept = self.pages.opened(&file.inode, file.token, may_keep);
         if is_mappable_for_writing {
             file.hash_pages();
         } else if is_kept {

@@ -136,7 +136,7 @@ impl Adapter {
             .all()
             .iter()
             .filter(|file| !is_virtual(file.ino()))
-            .for_each(|file| adapter.pages.adopt(file));
+            .for_each(|file| adapter.pages.adopt(&file.inode));
         adapter.dirs.restore(dirs, |dir| Ok(Arc::new(DirHandle::restore(&client, &dir))))?;
         adapter.watches.restore(watches, |watch| WatchHandle::restore(&watch, attachments).map(Arc::new))?;
         if let Some(controls) = controls {

@@ -25,7 +25,7 @@ use wire::id::Ino;
 use super::device;
 use super::gate::Invalidation;
 use super::notifier::Notifier;
-use crate::client::{Kernel, Probe};
+use crate::client::{Blocking, Kernel, Probe};
 use crate::locked;
 use crate::mount::root::{BOUND_NAME, Root};
 use crate::mount::usage::{self, Holding};
@@ -151,6 +151,33 @@ impl KernelPages {
         let (connection, point) = ((kernel.0.as_fd().as_raw_fd(), self.root), point.clone());
         self.threads.spawn(move || work(open(&point, connection, open_below)))
     }
+
+    fn drop_until_blocked(&self, ino: Ino, range: Range<u64>, patience: Duration) {
+        let (Some(kernel), (running, ended)) = (self.notifier.get().cloned(), channel()) else { return };
+        let spawned = Builder::new().spawn(move || {
+            // The receiver waits for this message.
+            let _ = running.send(this_thread());
+            kernel.forget_pages(ino.0, range);
+        });
+        let (Ok(thread), begun) = (ended.recv(), Instant::now()) else {
+            return tracing::warn!(error = ?spawned.err(), "could not start a thread to drop pages");
+        };
+        while ended.recv_timeout(POLL_PERIOD) == Err(RecvTimeoutError::Timeout)
+            && (begun.elapsed() < patience || !may_be_blocked(thread))
+        {}
+    }
+
+    fn open_probe(&self, ino: Ino) -> io::Result<Box<dyn Probe + '_>> {
+        // A fetch can wait for a page, as a notification does.
+        let _running = self.notifier.get().map(|kernel| kernel.0.gate.invalidation());
+        let (threads, (asks, asked), (opened, outcome)) = (self.threads.clone(), channel(), channel());
+        let thread = self.with_file(ino, move |file| match file {
+            Ok(file) => drop(opened.send(Ok(())).map(|()| serve(&Arc::new(file), &asked, &threads))),
+            Err(error) => drop(opened.send(Err(error))),
+        })?;
+        outcome.recv_timeout(OPEN_LIMIT).map_err(|_| io::ErrorKind::TimedOut)??;
+        Ok(Box::new(OwnFile { asks: Some(asks), thread: Some(thread), _running }))
+    }
 }
 
 fn this_thread() -> u32 {
@@ -167,35 +194,18 @@ impl Kernel for KernelPages {
         self.notifier.get().inspect(|kernel| _ = kernel.forget_attributes(ino.0));
     }
 
-    fn drop_pages(&self, ino: Ino, range: Range<u64>) {
-        self.notifier.get().inspect(|kernel| kernel.forget_pages(ino.0, range));
+    fn drop_pages(&self, ino: Ino, range: Range<u64>) -> Blocking<'_, ()> {
+        Box::pin(async move {
+            self.notifier.get().inspect(|kernel| kernel.forget_pages(ino.0, range));
+        })
     }
 
-    fn drop_unlocked_pages(&self, ino: Ino, range: Range<u64>, patience: Duration) {
-        let (Some(kernel), (running, ended)) = (self.notifier.get().cloned(), channel()) else { return };
-        let spawned = Builder::new().spawn(move || {
-            // The receiver waits for this message.
-            let _ = running.send(this_thread());
-            kernel.forget_pages(ino.0, range);
-        });
-        let (Ok(thread), begun) = (ended.recv(), Instant::now()) else {
-            return tracing::warn!(error = ?spawned.err(), "could not start a thread to drop pages");
-        };
-        while ended.recv_timeout(POLL_PERIOD) == Err(RecvTimeoutError::Timeout)
-            && (begun.elapsed() < patience || !may_be_blocked(thread))
-        {}
+    fn drop_unlocked_pages(&self, ino: Ino, range: Range<u64>, patience: Duration) -> Blocking<'_, ()> {
+        Box::pin(async move { self.drop_until_blocked(ino, range, patience) })
     }
 
-    fn probe(&self, ino: Ino) -> io::Result<Box<dyn Probe + '_>> {
-        // A fetch can wait for a page, as a notification does.
-        let _running = self.notifier.get().map(|kernel| kernel.0.gate.invalidation());
-        let (threads, (asks, asked), (opened, outcome)) = (self.threads.clone(), channel(), channel());
-        let thread = self.with_file(ino, move |file| match file {
-            Ok(file) => drop(opened.send(Ok(())).map(|()| serve(&Arc::new(file), &asked, &threads))),
-            Err(error) => drop(opened.send(Err(error))),
-        })?;
-        outcome.recv_timeout(OPEN_LIMIT).map_err(|_| io::ErrorKind::TimedOut)??;
-        Ok(Box::new(OwnFile { asks: Some(asks), thread: Some(thread), _running }))
+    fn probe(&self, ino: Ino) -> Blocking<'_, io::Result<Box<dyn Probe + '_>>> {
+        Box::pin(async move { self.open_probe(ino) })
     }
 
     fn lock_inode(&self, ino: Ino) -> Receiver<()> {
@@ -291,8 +301,9 @@ impl Probe for OwnFile<'_> {
         self.ask(false).recv().map_err(io::Error::other)?
     }
 
-    fn fetch(&self) -> Receiver<io::Result<u64>> {
-        self.ask(true)
+    fn fetch(&self) -> Blocking<'static, io::Result<u64>> {
+        let answer = self.ask(true);
+        Box::pin(async move { answer.recv().map_err(io::Error::other)? })
     }
 }
 
