@@ -91,7 +91,7 @@ pub(crate) struct State {
 }
 
 impl Inode {
-    pub(super) fn new(ino: Ino) -> Self {
+    pub(crate) fn new(ino: Ino) -> Self {
         let state = State {
             writeback: Writeback::default(),
             stored: FileState::of(blank_attr(ino)),

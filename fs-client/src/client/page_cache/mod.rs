@@ -16,6 +16,8 @@
 mod change;
 mod file;
 mod reads;
+#[cfg(test)]
+mod simulation;
 mod source;
 mod view;
 

@@ -1,0 +1,115 @@
+//! The seed's choices, the delays, the tasks and the trace of one run.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use tokio::task::{JoinHandle, yield_now};
+use tokio::time::{Instant, sleep};
+use wire::fuzz::Random;
+
+use crate::locked;
+use crate::timing::SIZE_CHECKED_WITHIN;
+
+/// The longest delay of a step about which the mount assumes nothing.
+const LONGEST_DELAY: Duration = SIZE_CHECKED_WITHIN.saturating_mul(4);
+/// A reader takes at most three steps between a reply and its check of the size.
+const LONGEST_READER_DELAY: Duration = Duration::from_millis(SIZE_CHECKED_WITHIN.as_millis() as u64 / 4);
+
+tokio::task_local! {
+    /// The number of a task, for the trace.
+    static TASK: usize;
+}
+
+/// What a thread does next. The seed can delay each step.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Step {
+    Call,
+    Request,
+    Reply,
+    Network,
+    FetchData,
+    ApplyAttributes,
+    ApplyChange,
+    ClearPages,
+    DropPages,
+    AddPages,
+    CollectPages,
+    CheckSize,
+    OwnThread,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Trace {
+    pub(super) counts: BTreeMap<&'static str, u64>,
+    /// Present if the run is traced.
+    pub(super) lines: Option<Vec<String>>,
+}
+
+#[derive(Debug)]
+pub(super) struct Schedule {
+    random: Mutex<Random>,
+    /// A bit for each kind of step that is often slow in this run. A race needs a few slow steps among quick ones.
+    slow_steps: u64,
+    begun: Instant,
+    tasks: Mutex<Vec<Option<JoinHandle<()>>>>,
+    pub(super) trace: Mutex<Trace>,
+}
+
+impl Schedule {
+    pub(super) fn new(seed: u64, trace: Trace) -> Self {
+        let mut random = Random(seed);
+        Self {
+            slow_steps: random.bits() & random.bits(),
+            random: Mutex::new(random),
+            begun: Instant::now(),
+            tasks: Mutex::default(),
+            trace: Mutex::new(trace),
+        }
+    }
+
+    pub(super) fn below(&self, limit: usize) -> usize {
+        locked(&self.random).index(limit)
+    }
+
+    pub(super) fn one_in(&self, odds: usize) -> bool {
+        self.below(odds) == 0
+    }
+
+    pub(super) async fn before(&self, step: Step) {
+        let is_slow = self.slow_steps & (1 << step as u32) != 0;
+        if self.one_in(if is_slow { 2 } else { 64 }) {
+            let longest = if step == Step::CheckSize { LONGEST_READER_DELAY } else { LONGEST_DELAY };
+            let limit = longest.as_millis() as usize >> self.below(6);
+            sleep(Duration::from_millis(self.below(limit) as u64)).await;
+        } else if self.one_in(8) {
+            sleep(Duration::from_millis(1)).await;
+        } else if self.one_in(2) {
+            yield_now().await;
+        }
+    }
+
+    pub(super) fn note(&self, event: &'static str, detail: impl Debug) {
+        let mut trace = locked(&self.trace);
+        *trace.counts.entry(event).or_default() += 1;
+        if let Some(lines) = &mut trace.lines {
+            let task = TASK.try_with(|task| format!("task {task}")).unwrap_or("the mount".to_owned());
+            lines.push(format!("{:>6} ms, {task}: {event} {detail:?}", self.begun.elapsed().as_millis()));
+        }
+    }
+
+    pub(super) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
+        let mut tasks = locked(&self.tasks);
+        let task = tokio::spawn(TASK.scope(tasks.len(), work));
+        tasks.push(Some(task));
+    }
+
+    /// Waits for all tasks, and passes on the panic of any.
+    pub(super) async fn join(&self) {
+        for index in 0.. {
+            let Some(task) = locked(&self.tasks).get_mut(index).and_then(Option::take) else { return };
+            task.await.unwrap();
+        }
+    }
+}
