@@ -74,8 +74,10 @@ async fn simulate(seed: u64, trace: Trace) -> Outcome {
         schedule.spawn(program.run(linux.clone()));
     }
     tokio::spawn(linux.mount.cache.clone().keep_leases());
-    if tokio::time::timeout(RUN_ENDS_WITHIN, schedule.join()).await.is_err() {
-        locked(&cluster.judge).fail("a call hangs".to_owned());
+    match tokio::time::timeout(RUN_ENDS_WITHIN, schedule.join()).await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => locked(&cluster.judge).fail(error.to_string()),
+        Err(_) => locked(&cluster.judge).fail("a call hangs".to_owned()),
     }
     let violation = locked(&cluster.judge).violation.take();
     Outcome { trace: std::mem::take(&mut locked(&schedule.trace)), violation }
@@ -104,7 +106,9 @@ fn simulated_reads_and_loads_see_every_change_and_no_padding() {
         assert_eq!(outcome.violation, None, "BRICKYARD_SEED={seed} repeats this run");
         trace = outcome.trace;
     }
-    eprintln!("{:#?}", trace.counts);
+    for event in ["read", "loaded", "padded a READ", "ignored size", "locked the inode", "used a loan"] {
+        assert!(trace.counts.contains_key(event), "no run has the event {event:?}");
+    }
 }
 
 #[test]

@@ -24,7 +24,7 @@ pub(super) struct Data {
 pub(super) struct Page {
     pub(super) index: usize,
     pub(super) data: Mutex<Data>,
-    pub(super) lock: Arc<tokio::sync::Mutex<()>>,
+    lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Page {
@@ -73,7 +73,7 @@ impl Pages {
     }
 
     /// Fails if the page has left the cache.
-    async fn lock(&self, page: &Arc<Page>) -> Option<LockedPage> {
+    pub(super) async fn lock(&self, page: &Arc<Page>) -> Option<LockedPage> {
         self.if_cached(page, page.lock.clone().lock_owned().await)
     }
 

@@ -91,18 +91,24 @@ impl Linux {
             drop(self.pages.add(indexes.start));
             let mut batch = self.batch(indexes.clone());
             let last = batch.pop().unwrap();
+            let mut unread = None;
             if last.is_up_to_date() {
                 batch.push(last);
             } else if let Some(page) = self.pages.try_lock(&last) {
-                match self.fill(vec![page], Completion::ByReader).await {
-                    Ok(()) => batch.push(last),
-                    Err(error) if batch.is_empty() => return Err(error),
-                    Err(_) => {}
-                }
+                unread = Some(page);
             } else {
                 self.schedule()
                     .note("waits for page", format_args!("{} after {} pages", last.index, batch.len()));
-                drop(last.lock.lock().await);
+                // The reader keeps the lock of its only page. Two readers would otherwise pass it to each other for ever.
+                unread = self.pages.lock(&last).await.filter(|_| batch.is_empty() && !last.is_up_to_date());
+            }
+            if let Some(unread) = unread {
+                let page = unread.page.clone();
+                match self.fill(vec![unread], Completion::ByReader).await {
+                    Ok(()) => batch.push(page),
+                    Err(error) if batch.is_empty() => return Err(error),
+                    Err(_) => {}
+                }
             }
             if !batch.is_empty() {
                 return Ok(batch);

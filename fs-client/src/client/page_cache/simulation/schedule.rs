@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use tokio::task::{JoinHandle, yield_now};
+use tokio::task::{JoinError, JoinHandle, yield_now};
 use tokio::time::{Instant, sleep};
 use wire::fuzz::Random;
 
@@ -16,6 +17,9 @@ use crate::timing::SIZE_CHECKED_WITHIN;
 const LONGEST_DELAY: Duration = SIZE_CHECKED_WITHIN.saturating_mul(4);
 /// A reader takes at most three steps between a reply and its check of the size.
 const LONGEST_READER_DELAY: Duration = Duration::from_millis(SIZE_CHECKED_WITHIN.as_millis() as u64 / 4);
+
+/// A run with more events is in a loop. Virtual time may stand still there.
+const MOST_EVENTS: usize = 100_000;
 
 tokio::task_local! {
     /// The number of a task, for the trace.
@@ -53,6 +57,7 @@ pub(super) struct Schedule {
     /// A bit for each kind of step that is often slow in this run. A race needs a few slow steps among quick ones.
     slow_steps: u64,
     begun: Instant,
+    events: AtomicUsize,
     tasks: Mutex<Vec<Option<JoinHandle<()>>>>,
     pub(super) trace: Mutex<Trace>,
 }
@@ -64,6 +69,7 @@ impl Schedule {
             slow_steps: random.bits() & random.bits(),
             random: Mutex::new(random),
             begun: Instant::now(),
+            events: AtomicUsize::new(0),
             tasks: Mutex::default(),
             trace: Mutex::new(trace),
         }
@@ -91,6 +97,8 @@ impl Schedule {
     }
 
     pub(super) fn note(&self, event: &'static str, detail: impl Debug) {
+        let events = self.events.fetch_add(1, Ordering::Relaxed);
+        assert!(events < MOST_EVENTS, "a call loops at {event:?}");
         let mut trace = locked(&self.trace);
         *trace.counts.entry(event).or_default() += 1;
         if let Some(lines) = &mut trace.lines {
@@ -105,11 +113,12 @@ impl Schedule {
         tasks.push(Some(task));
     }
 
-    /// Waits for all tasks, and passes on the panic of any.
-    pub(super) async fn join(&self) {
+    /// Waits for all tasks, or for the first that has panicked.
+    pub(super) async fn join(&self) -> Result<(), JoinError> {
         for index in 0.. {
-            let Some(task) = locked(&self.tasks).get_mut(index).and_then(Option::take) else { return };
-            task.await.unwrap();
+            let Some(task) = locked(&self.tasks).get_mut(index).and_then(Option::take) else { break };
+            task.await?;
         }
+        Ok(())
     }
 }
