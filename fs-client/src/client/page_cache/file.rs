@@ -439,6 +439,11 @@ impl<S: Source> CachedFile<S> {
 
     async fn lower_size(&self, end: u64, wait: Duration) -> io::Result<()> {
         let probe = self.kernel.probe(self.inode.ino).await?;
+        // The kernel may have ignored a size below `end`. The fetch would then seem to raise the size, and be voided until
+        // a drop, which waits for this read.
+        if self.view().would_expose_padding(end) {
+            self.measure(&*probe)?;
+        }
         // The fetch cannot be awaited. After it has set the size, it waits for the pages of this read.
         let (until, mut fetch, mut call) = (Instant::now() + wait, None, None);
         loop {

@@ -91,7 +91,7 @@ pub(super) struct KernelView {
     /// Spans the reads into pages since the last call began to write.
     reread: Option<Range<u64>>,
     sizes: Bounds,
-    /// The last size that the kernel was allowed to take.
+    /// The last size that the kernel was allowed to take, or was measured to have.
     allowed: u64,
     /// The change that the kernel may have yet to apply. No notification voids it.
     unapplied: Option<Change>,
@@ -102,6 +102,9 @@ pub(super) struct KernelView {
     size_at: Option<u64>,
     /// The file's size after the last write. An append can end past the place that the kernel gave it.
     written_to: u64,
+    /// The largest end of a write since the kernel's size was last set or measured, or that size. It lies past the file's
+    /// size if another client has truncated the file under a write.
+    raised_to: u64,
     read_at: Option<Instant>,
     reads: Reads,
 }
@@ -122,6 +125,7 @@ impl KernelView {
             has_direct_writes: false,
             size_at: None,
             written_to: 0,
+            raised_to: 0,
             read_at: None,
             reads: Reads::default(),
         }
@@ -200,7 +204,8 @@ impl KernelView {
     /// Rule 5. Whether a reply with this size may lower the kernel's. The thread that applies it then clears the rest of
     /// the last page at an unknown time, when the file may have grown again.
     pub(super) fn would_shrink(&self, size: u64, file: Progress) -> bool {
-        size < self.sizes.high && (size != file.size || self.size_at != Some(file.foreign_writes))
+        let was_right = size == file.size && self.size_at == Some(file.foreign_writes);
+        size < self.sizes.high && (!was_right || size < self.raised_to)
     }
 
     /// The kernel's size is at least as new as this content.
@@ -243,7 +248,7 @@ impl KernelView {
         is_allowed
     }
 
-    fn would_expose_padding(&self, size: u64) -> bool {
+    pub(super) fn would_expose_padding(&self, size: u64) -> bool {
         size > self.allowed && self.filled_to > page_start(self.allowed)
     }
 
@@ -315,13 +320,15 @@ impl KernelView {
         }
     }
 
-    /// The kernel has this size, and the replies so far are void.
+    /// The kernel has this size, and the replies so far are void. No page is padded below that size.
     pub(super) fn measured(&mut self, size: u64) {
         let high = self.unapplied.map_or(size, |change| change.end().max(size));
         if high < self.sizes.high {
             self.reads.size_fell(high);
         }
-        (self.sizes, self.allowed) = (Bounds { low: size, high }, self.allowed.min(size));
+        self.sizes = Bounds { low: size, high };
+        self.allowed = size;
+        self.raised_to = high;
     }
 
     /// A write has failed after the kernel copied its data into the pages.
@@ -343,10 +350,12 @@ impl KernelView {
             }
             self.changes += u64::from(truncates);
             self.written_to = self.written_to.min(end);
+            self.raised_to = end;
             self.sizes = self.sizes.with(end);
             end
         } else {
             (self.changes, self.written_to) = (self.changes + 1, file.size);
+            self.raised_to = self.raised_to.max(end);
             let low = if was_right { self.sizes.low.max(end) } else { self.sizes.low };
             self.sizes = Bounds { low, high: self.sizes.high.max(end) };
             self.allowed.max(end)
@@ -562,6 +571,15 @@ mod tests {
         assert!(view.show(15) && view.changed(append(15), progress(1, 20), now).is_none());
     }
 
+    /// Another client has truncated the file and extended it again. A read of the last page prevents any drop.
+    #[test]
+    fn a_size_below_the_measured_one_needs_no_drop() {
+        let mut view = read_file(Instant::now());
+        assert!(view.show(5) && !view.show(8), "the kernel may have taken the first size");
+        view.measured(10);
+        assert!(view.show(8) && !view.show(9));
+    }
+
     /// Rule 4.
     #[test]
     fn a_page_that_is_read_during_its_write_is_dropped() {
@@ -585,6 +603,8 @@ mod tests {
         assert!(view.would_shrink(5, progress(1, 10)), "the reply is newer than the stored state");
         view.changed(Change::Attributes { size: 5, truncates: true }, progress(1, 5), now);
         assert!(!view.would_shrink(5, progress(1, 5)), "the kernel applies its own truncation under a lock");
+        view.changed(Change::Direct { end: 9 }, progress(1, 7), now);
+        assert!(view.would_shrink(7, progress(1, 7)), "the kernel has placed an append past the file's end");
     }
 
     #[test]
