@@ -24,8 +24,10 @@ const _: () = assert!(RENEW_BEFORE.as_millis() < LEASE.as_millis());
 pub(crate) const SUSPEND_NOTICED_ABOVE: Duration = Duration::from_millis(10);
 const _: () = assert!(LEASE.as_millis() + SUSPEND_NOTICED_ABOVE.as_millis() < LEASE_AT_LEADER.as_millis());
 
-/// Assumes that a reader checks the size within 100 ms after the reply that wakes it, plus two clock ticks. Otherwise it
-/// can see zeros in the last page of a growing file ("After a stall or a suspend").
+/// When the kernel's size has fallen under a `READ`, it does not rise for so long after the reply. Assumes that the reader
+/// checks the size within 100 ms after that reply, plus two clock ticks. Otherwise it can see zeros in the last page of a
+/// growing file. Nothing holds the size for a reader that finds its pages in the cache, so that reader can see them after
+/// a stall of any length ("After a stall or a suspend").
 pub(crate) const SIZE_CHECKED_WITHIN: Duration = Duration::from_millis(120);
 
 /// Assumes that a read copies its pages within this time after its request for the attributes. Otherwise it can see an

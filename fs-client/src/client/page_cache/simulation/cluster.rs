@@ -67,6 +67,10 @@ impl Cluster {
         }
     }
 
+    pub(super) fn size(&self) -> usize {
+        locked(&self.state).cells.len()
+    }
+
     /// The content, if a lease shows it.
     pub(super) fn leased(&self) -> Option<ContentToken> {
         let state = locked(&self.state);
@@ -147,6 +151,7 @@ impl Cluster {
         };
         state.cells.resize(state.cells.len().max(written.end), 0);
         state.cells[written.clone()].fill(change);
+        judge.extended(change, old_size..written.end);
         judge.stored(change, old_size..written.start, Some(0));
         judge.stored(change, written, Some(change));
         state.token.size = to_bytes(state.cells.len());
@@ -214,6 +219,6 @@ impl Source for Arc<Cluster> {
     }
 
     async fn pause(&self) {
-        tokio::time::sleep(POLL_PERIOD).await;
+        tokio::time::sleep(POLL_PERIOD * (1 + self.schedule.below(8) as u32)).await;
     }
 }

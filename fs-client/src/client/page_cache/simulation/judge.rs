@@ -7,6 +7,9 @@ use super::PAGE_CELLS;
 /// A change, in the order of the calls. A write fills its cells with this number, and no change has number 0.
 pub(super) type ChangeId = u8;
 
+/// A zero that the kernel has written after a change of its size. Holes and the padding of a short `READ` have value 0.
+pub(super) const CLEARED: u8 = u8::MAX;
+
 /// The value that a change has given to some cells. `None` lies past the end of the file.
 #[derive(Debug)]
 struct Effect {
@@ -36,6 +39,10 @@ impl Start {
     fn had_returned(&self, change: ChangeId) -> bool {
         self.0.get(usize::from(change)).is_some_and(|call| call.has_returned)
     }
+}
+
+fn permits(allowed: &[Option<u8>], seen: Option<u8>) -> bool {
+    allowed.contains(&seen) || (seen == Some(CLEARED) && allowed.contains(&Some(0)))
 }
 
 #[derive(Debug)]
@@ -73,11 +80,19 @@ impl Judge {
         self.effects.push(Effect { change, cells, value: Some(change), is_stored: false });
     }
 
-    /// A read that overlaps a truncation can see zeros up to the end of the new last page.
+    /// The kernel raises its size at the end of a call. Assumes that another machine does not overwrite the added cells
+    /// before that, because a read would then end early (`docs/limits.md`, "After a stall or a suspend").
+    pub(super) fn extended(&mut self, change: ChangeId, cells: Range<usize>) {
+        if self.calls[usize::from(change)].machine == Machine::This {
+            self.effects.push(Effect { change, cells, value: None, is_stored: false });
+        }
+    }
+
+    /// A read that overlaps a truncation can see the cleared rest of the new last page, as on ext4.
     pub(super) fn truncated(&mut self, change: ChangeId, size: usize) {
         self.stored(change, size..usize::MAX, None);
         let cells = size..size.next_multiple_of(PAGE_CELLS);
-        self.effects.push(Effect { change, cells, value: Some(0), is_stored: false });
+        self.effects.push(Effect { change, cells, value: Some(CLEARED), is_stored: false });
     }
 
     pub(super) fn begin_read(&self) -> Start {
@@ -100,7 +115,7 @@ impl Judge {
 
     pub(super) fn check_read(&mut self, start: &Start, cell: usize, seen: Option<u8>) {
         let allowed = self.allowed(start, cell);
-        if !allowed.contains(&seen) {
+        if !permits(&allowed, seen) {
             self.fail(format!("a read saw {seen:?} in cell {cell}, which may show only {allowed:?}"));
         }
     }
@@ -108,8 +123,8 @@ impl Judge {
     /// A mapping shows zeros past the end of the file.
     pub(super) fn check_load(&mut self, start: &Start, cell: usize, seen: Option<u8>) {
         let allowed = self.allowed(start, cell);
-        let is_padding = seen == Some(0) && allowed.contains(&None);
-        if !is_padding && !allowed.contains(&seen) {
+        let is_padding = matches!(seen, Some(0 | CLEARED)) && allowed.contains(&None);
+        if !is_padding && !permits(&allowed, seen) {
             self.fail(format!(
                 "a load after a lock saw {seen:?} in cell {cell}, which may show only {allowed:?}"
             ));

@@ -13,7 +13,7 @@ use super::judge::ChangeId;
 use super::mount::{Asker, AttrReply, Mount, Path};
 use super::pages::{ALL_CELLS, Pages};
 use super::schedule::{Schedule, Step};
-use super::{PAGE_CELLS, to_cells};
+use super::{INO, PAGE_CELLS, to_cells};
 use crate::locked;
 
 #[derive(Debug, Default)]
@@ -85,6 +85,7 @@ impl Linux {
         self.schedule().before(Step::Request).await;
         let reply = self.mount.getattr(asker).await.map_err(io::Error::other)?;
         let size = to_cells(reply.attr.size);
+        let is_open = self.mount.cache.get(INO).is_some();
         self.schedule().note("replied with size", format_args!("{size} to {asker:?}"));
         self.schedule().before(Step::ApplyAttributes).await;
         if !locked(&self.attributes).accepts(version) {
@@ -96,8 +97,11 @@ impl Linux {
         let old_mtime = locked(&self.attributes).mtime;
         locked(&self.attributes).take(&reply);
         // The thread holds no lock here, and other calls already use the new size.
-        if size != old_size {
+        if size < old_size && is_open && asker != Asker::UnawaitedProbe {
+            let step = if asker == Asker::Probe { Step::ClearPages } else { Step::ClearPagesInProgram };
+            self.schedule().before(step).await;
             self.pages.clear(self.schedule(), size..usize::MAX).await;
+            self.schedule().before(step).await;
         }
         if size != old_size || reply.attr.mtime != old_mtime {
             self.invalidate(ALL_CELLS).await;
@@ -108,7 +112,8 @@ impl Linux {
     /// `truncate`, or `chmod` without a size.
     pub(super) async fn setattr(&self, change: ChangeId, size: Option<usize>) {
         let _lock = self.inode_lock.lock().await;
-        if size.is_some() {
+        let truncates = size.is_some();
+        if truncates {
             self.request(self.mount.get_capabilities()).await;
             locked(&self.attributes).is_size_unstable = true;
         }
@@ -116,12 +121,19 @@ impl Linux {
         let reply = self.mount.setattr(change, size).await;
         self.schedule().before(Step::ApplyChange).await;
         let old_size = self.size();
+        // Assumes that no `chmod` lowers the size after another machine has extended the file. The kernel would do that,
+        // and a read would end early (`docs/limits.md`, "After a stall or a suspend").
+        if !truncates && to_cells(reply.attr.size) < old_size.min(self.cluster.size()) {
+            return locked(&self.attributes).void();
+        }
         locked(&self.attributes).take(&reply);
         let size = self.size();
         self.schedule().note("set size", size);
-        if size != old_size {
-            self.pages.clear(self.schedule(), old_size..size).await;
+        if size < old_size && truncates {
+            self.schedule().before(Step::ClearPages).await;
             self.pages.clear(self.schedule(), size..usize::MAX).await;
+        }
+        if size != old_size {
             self.invalidate(ALL_CELLS).await;
         }
         locked(&self.attributes).is_size_unstable = false;
@@ -131,7 +143,6 @@ impl Linux {
     pub(super) async fn write(&self, change: ChangeId, cells: Range<usize>) {
         let _lock = self.inode_lock.lock().await;
         self.request(self.mount.get_capabilities()).await;
-        self.pages.clear(self.schedule(), self.size()..cells.start).await;
         let extends = self.size() < cells.end;
         locked(&self.attributes).is_size_unstable = extends;
         locked(&self.cluster.judge).copied(change, cells.clone());

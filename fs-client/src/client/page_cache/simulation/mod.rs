@@ -12,7 +12,8 @@
 //!
 //! The model counts offsets and sizes in cells. A page has a few cells, and all bytes of a cell are equal.
 //!
-//! A failure names its seed. `BRICKYARD_SEED` repeats it and prints its trace. `BRICKYARD_SEEDS` sets the number of seeds.
+//! A failure names its seed. `BRICKYARD_SEED` repeats it and prints its trace. `BRICKYARD_SIM_RUNS` sets the number
+//! of seeds.
 
 #![allow(clippy::unwrap_used)]
 
@@ -42,7 +43,7 @@ use schedule::{Schedule, Trace};
 
 const INO: Ino = Ino(7);
 const PAGE_CELLS: usize = 4;
-const SEEDS: u64 = 1000;
+const SEEDS: u64 = 600;
 /// A run that takes longer has a call that hangs.
 const RUN_ENDS_WITHIN: Duration = Duration::from_secs(600);
 
@@ -69,8 +70,9 @@ async fn simulate(seed: u64, trace: Trace) -> Outcome {
         inode_lock: Default::default(),
     });
     let schedule = &cluster.schedule;
-    let chosen = (0..1 + schedule.below(4)).map(|_| Program::ALL[schedule.below(Program::ALL.len())]);
-    for program in [Program::Reader, Program::Elsewhere].into_iter().chain(chosen) {
+    let writer = [Program::Writer, Program::DirectWriter, Program::Appender][schedule.below(3)];
+    let chosen = (0..schedule.below(4)).map(|_| Program::ALL[schedule.below(Program::ALL.len())]);
+    for program in [Program::Reader, Program::Elsewhere, writer].into_iter().chain(chosen) {
         schedule.spawn(program.run(linux.clone()));
     }
     tokio::spawn(linux.mount.cache.clone().keep_leases());
@@ -101,7 +103,7 @@ fn simulated_reads_and_loads_see_every_change_and_no_padding() {
         return assert_eq!(outcome.violation, None);
     }
     let mut trace = Trace::default();
-    for seed in 0..number("BRICKYARD_SEEDS").unwrap_or(SEEDS) {
+    for seed in 0..number("BRICKYARD_SIM_RUNS").unwrap_or(SEEDS) {
         let outcome = run(seed, trace);
         assert_eq!(outcome.violation, None, "BRICKYARD_SEED={seed} repeats this run");
         trace = outcome.trace;

@@ -12,8 +12,10 @@ use wire::timing::LEASE;
 
 use super::cluster::{Cluster, Edit, attr_of};
 use super::judge::ChangeId;
+use super::schedule::Step;
 use super::{INO, to_bytes};
 use crate::client::file::ContentToken;
+use crate::client::lease::blank_attr;
 use crate::client::page_cache::{Change, Kernel, PageCache, PendingChange};
 use crate::error::Error;
 use crate::timing::LOAN_MARGIN;
@@ -25,6 +27,8 @@ pub(super) enum Asker {
     Stat,
     Lookup,
     Probe,
+    /// A fetch whose end the mount does not await.
+    UnawaitedProbe,
 }
 
 /// The way of a write through the kernel.
@@ -50,6 +54,8 @@ pub(super) struct Mount {
 impl Mount {
     pub(super) fn new(cluster: Arc<Cluster>, kernel: Arc<dyn Kernel>) -> Self {
         let cache = Arc::new(PageCache::new(cluster.clone(), kernel.clone()));
+        // The kernel has its inode from an earlier reply.
+        cache.show(&blank_attr(INO));
         Self { cluster, kernel, cache, is_lent: AtomicBool::new(false) }
     }
 
@@ -62,7 +68,7 @@ impl Mount {
             }));
         }
         let attr = attr_of(self.cluster.getattr().await);
-        if asker == Asker::Probe {
+        if matches!(asker, Asker::Probe | Asker::UnawaitedProbe) {
             self.cache.show_fetched(&attr);
             return Ok(AttrReply { attr, valid_until: None });
         }
@@ -118,10 +124,14 @@ impl Mount {
     pub(super) async fn read(&self, cells: Range<usize>) -> io::Result<Bytes> {
         let file = self.cache.get(INO).unwrap();
         let read = file.begin_read(to_bytes(cells.start), to_bytes(cells.len()) as u32);
-        if let Some(bytes) = file.try_fill(&(), &read) {
-            return Ok(bytes);
-        }
-        file.fill(&(), &read).await.map_err(io::Error::other)?.ok_or(io::ErrorKind::Interrupted.into())
+        let bytes = match file.try_fill(&(), &read) {
+            Some(bytes) => bytes,
+            None => {
+                file.fill(&(), &read).await.map_err(io::Error::other)?.ok_or(io::ErrorKind::Interrupted)?
+            }
+        };
+        self.cluster.schedule.before(if bytes.is_empty() { Step::EmptyReply } else { Step::Reply }).await;
+        Ok(bytes)
     }
 
     /// The request for `security.capability` that precedes a truncation or a write through the pages.

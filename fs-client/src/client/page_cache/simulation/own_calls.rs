@@ -100,10 +100,16 @@ impl Probe for OwnCalls {
     fn fetch(&self) -> Blocking<'static, io::Result<u64>> {
         let (done, outcome) = oneshot::channel();
         let linux = self.linux();
+        let is_awaited = Arc::new(AtomicBool::default());
+        let flag = is_awaited.clone();
         self.linux().schedule().spawn(async move {
             linux.schedule().before(Step::OwnThread).await;
-            drop(done.send(linux.getattr(Asker::Probe).await.map(to_bytes)));
+            let asker = if flag.load(Ordering::Relaxed) { Asker::Probe } else { Asker::UnawaitedProbe };
+            drop(done.send(linux.getattr(asker).await.map(to_bytes)));
         });
-        Box::pin(async move { outcome.await.map_err(io::Error::other)? })
+        Box::pin(async move {
+            is_awaited.store(true, Ordering::Relaxed);
+            outcome.await.map_err(io::Error::other)?
+        })
     }
 }

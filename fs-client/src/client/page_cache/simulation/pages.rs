@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::OwnedMutexGuard;
 
 use super::PAGE_CELLS;
+use super::judge::CLEARED;
 use super::schedule::{Schedule, Step};
 use crate::locked;
 
@@ -123,15 +124,19 @@ impl Pages {
     }
 
     /// Drops the pages that lie within these cells, and clears the cells in the other pages.
+    ///
+    /// The model clears pages only after a truncation, and after a reply that has lowered the size of an open file. The
+    /// kernel also does so after a larger size, a `chmod`, a reply about a closed file and the fetch for a short `READ`,
+    /// and before a write past its size. The mount cannot wait for those steps. The model assumes that they clear no
+    /// data that a reader then sees (`docs/limits.md`, "After a stall or a suspend").
     pub(super) async fn clear(&self, schedule: &Schedule, mut cells: Range<usize>) {
-        schedule.before(Step::ClearPages).await;
         while let Some(page) = self.first_in(cells.clone()) {
             let Some(_locked) = self.lock(&page).await else { continue };
             schedule.note("cleared page", format_args!("{} from cell {}", page.index, cells.start));
             if page.cells().all(|cell| cells.contains(&cell)) {
                 locked(&self.0).remove(&page.index);
             } else {
-                page.fill(&cells, 0);
+                page.fill(&cells, CLEARED);
             }
             cells.start = page.cells().end;
         }

@@ -50,7 +50,7 @@ impl Program {
         let needs_handle = !matches!(self, Program::Inspector | Program::Elsewhere);
         let mut open = None;
         for call in 1..=CALLS {
-            linux.schedule().before(Step::Call).await;
+            linux.schedule().before_call().await;
             if needs_handle && open.is_none() {
                 open = Some(linux.open(writes, self != Program::DirectWriter).await);
             }
@@ -68,14 +68,16 @@ impl Program {
     }
 
     async fn call(self, linux: &Arc<Linux>, file: Option<&OpenFile>) -> io::Result<()> {
-        let offset = linux.schedule().below(FILE_CELLS);
+        // Few calls leave a hole, because its zeros would hide wrong ones.
+        let reach = if linux.schedule().one_in(8) { FILE_CELLS } else { linux.cluster.size() + 1 };
+        let offset = linux.schedule().below(reach.min(FILE_CELLS));
         let len = 1 + linux.schedule().below(PAGE_CELLS + 2);
-        let choice = linux.schedule().below(4);
+        let choice = linux.schedule().below(6);
         let machine = match self {
             Program::Reader => return linux.judge_read(file.unwrap()).await,
             Program::Mapper => return linux.judge_loads(file.unwrap()).await,
-            Program::Inspector if choice == 0 => return linux.getattr(Asker::Lookup).await.map(drop),
-            Program::Inspector if choice < 3 => return linux.getattr(Asker::Stat).await.map(drop),
+            Program::Inspector if choice < 3 => return linux.getattr(Asker::Lookup).await.map(drop),
+            Program::Inspector if choice < 5 => return linux.getattr(Asker::Stat).await.map(drop),
             Program::Elsewhere => Machine::Other,
             _ => Machine::This,
         };
@@ -87,7 +89,7 @@ impl Program {
             Program::Truncator => linux.setattr(change, Some(offset)).await,
             Program::Inspector => linux.setattr(change, None).await,
             _ if choice == 0 => linux.change_elsewhere(change, Edit::Write { offset, len }).await,
-            _ if choice == 1 => linux.change_elsewhere(change, Edit::Append { len }).await,
+            _ if choice < 4 => linux.change_elsewhere(change, Edit::Append { len }).await,
             _ => linux.change_elsewhere(change, Edit::Truncate { size: offset }).await,
         }
         locked(&linux.cluster.judge).end_change(change);
@@ -144,8 +146,7 @@ impl Linux {
     async fn judge_loads(self: &Arc<Self>, file: &OpenFile) -> io::Result<()> {
         let start = locked(&self.cluster.judge).begin_read();
         self.request(self.mount.after_grant()).await.map_err(io::Error::other)?;
-        for _ in 0..PAGE_CELLS {
-            let cell = self.schedule().below(FILE_CELLS);
+        for cell in self.schedule().below(2) * self.schedule().below(FILE_CELLS)..FILE_CELLS {
             match self.load(file, cell).await {
                 Ok(seen) => {
                     self.schedule().note("loaded", format_args!("{cell}: {seen:?}"));

@@ -39,7 +39,7 @@ impl Linux {
         let event = if data.len() < cells.len() { "padded a READ" } else { "filled a READ" };
         self.schedule().note(event, format_args!("{cells:?} with {data:?}"));
         if completion == Completion::ByReader {
-            self.schedule().before(Step::CheckSize).await;
+            self.schedule().before(Step::WakeReader).await;
         }
         let end = start + data.len();
         let mut attributes = locked(&self.attributes);
@@ -56,11 +56,11 @@ impl Linux {
 
     /// Starts to read the missing pages from `first` on. The size may fall after the kernel has looked at it.
     async fn read_ahead(self: &Arc<Self>, file: &OpenFile, first: usize) {
-        let end = self.size().div_ceil(PAGE_CELLS).min(first + 1 + self.schedule().below(4));
+        let end = self.size().div_ceil(PAGE_CELLS).min(first + 1 + self.schedule().below(6));
         self.schedule().before(Step::AddPages).await;
         let mut index = first;
         while index < end {
-            let most = 1 + self.schedule().below(3);
+            let most = if self.schedule().one_in(2) { 1 } else { 1 + self.schedule().below(3) };
             let pages: Vec<_> = (index..end).take(most).map_while(|index| self.pages.add(index)).collect();
             index += pages.len().max(1);
             if !pages.is_empty() {
@@ -101,6 +101,7 @@ impl Linux {
                     .note("waits for page", format_args!("{} after {} pages", last.index, batch.len()));
                 // The reader keeps the lock of its only page. Two readers would otherwise pass it to each other for ever.
                 unread = self.pages.lock(&last).await.filter(|_| batch.is_empty() && !last.is_up_to_date());
+                self.schedule().before(Step::WakeReader).await;
             }
             if let Some(unread) = unread {
                 let page = unread.page.clone();
@@ -131,10 +132,12 @@ impl Linux {
                 return Ok(());
             }
             let batch = self.collect(file, next / PAGE_CELLS..cells.end.div_ceil(PAGE_CELLS)).await?;
-            self.schedule().before(Step::CheckSize).await;
+            // Assumes that a reader that is awake keeps its processor until it has checked the size. No request shows a
+            // stall here, so a write could raise the size over a padded page (`docs/limits.md`, "After a stall or a
+            // suspend").
             let size = self.size();
             self.schedule().note("checked size", size);
-            self.schedule().before(Step::CheckSize).await;
+            self.schedule().before(Step::CopyPages).await;
             for page in batch {
                 let copied = page.cells().filter(|cell| (next..size.min(cells.end)).contains(cell));
                 seen.extend(copied.map(|cell| locked(&page.data).cells[cell % PAGE_CELLS]));

@@ -6,8 +6,9 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use tokio::sync::Notify;
 use tokio::task::{JoinError, JoinHandle, yield_now};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use wire::fuzz::Random;
 
 use crate::locked;
@@ -15,8 +16,8 @@ use crate::timing::SIZE_CHECKED_WITHIN;
 
 /// The longest delay of a step about which the mount assumes nothing.
 const LONGEST_DELAY: Duration = SIZE_CHECKED_WITHIN.saturating_mul(4);
-/// A reader takes at most three steps between a reply and its check of the size.
-const LONGEST_READER_DELAY: Duration = Duration::from_millis(SIZE_CHECKED_WITHIN.as_millis() as u64 / 4);
+/// At most two readers wake, one after the other, between a reply and a check of the size.
+const LONGEST_READER_DELAY: Duration = Duration::from_millis(SIZE_CHECKED_WITHIN.as_millis() as u64 / 3);
 
 /// A run with more events is in a loop. Virtual time may stand still there.
 const MOST_EVENTS: usize = 100_000;
@@ -29,18 +30,22 @@ tokio::task_local! {
 /// What a thread does next. The seed can delay each step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Step {
-    Call,
     Request,
     Reply,
+    /// The reply to a `READ` that lies past the end of the file.
+    EmptyReply,
     Network,
     FetchData,
     ApplyAttributes,
     ApplyChange,
     ClearPages,
+    /// A program's thread has lowered the size of an open file. The mount prevents that.
+    ClearPagesInProgram,
     DropPages,
     AddPages,
     CollectPages,
-    CheckSize,
+    WakeReader,
+    CopyPages,
     OwnThread,
 }
 
@@ -56,6 +61,8 @@ pub(super) struct Schedule {
     random: Mutex<Random>,
     /// A bit for each kind of step that is often slow in this run. A race needs a few slow steps among quick ones.
     slow_steps: u64,
+    /// Notified when a long delay begins.
+    delayed: Notify,
     begun: Instant,
     events: AtomicUsize,
     tasks: Mutex<Vec<Option<JoinHandle<()>>>>,
@@ -68,6 +75,7 @@ impl Schedule {
         Self {
             slow_steps: random.bits() & random.bits(),
             random: Mutex::new(random),
+            delayed: Notify::new(),
             begun: Instant::now(),
             events: AtomicUsize::new(0),
             tasks: Mutex::default(),
@@ -85,14 +93,25 @@ impl Schedule {
 
     pub(super) async fn before(&self, step: Step) {
         let is_slow = self.slow_steps & (1 << step as u32) != 0;
-        if self.one_in(if is_slow { 2 } else { 64 }) {
-            let longest = if step == Step::CheckSize { LONGEST_READER_DELAY } else { LONGEST_DELAY };
+        // Few runs would reach these steps and delay them too.
+        let is_rare = matches!(step, Step::EmptyReply | Step::ClearPagesInProgram);
+        if is_rare || self.one_in(if is_slow { 2 } else { 64 }) {
+            let longest = if step == Step::WakeReader { LONGEST_READER_DELAY } else { LONGEST_DELAY };
             let limit = longest.as_millis() as usize >> self.below(6);
+            self.delayed.notify_waiters();
             sleep(Duration::from_millis(self.below(limit) as u64)).await;
         } else if self.one_in(8) {
             sleep(Duration::from_millis(1)).await;
         } else if self.one_in(2) {
             yield_now().await;
+        }
+    }
+
+    /// Often lets a call begin while another thread is delayed. A quick program would otherwise end before any race.
+    pub(super) async fn before_call(&self) {
+        if self.one_in(2) {
+            // The call begins anyway if all other threads wait here.
+            let _ = timeout(LONGEST_DELAY, self.delayed.notified()).await;
         }
     }
 
