@@ -19,6 +19,10 @@ pub(crate) const RENEW_BEFORE: Duration = Duration::from_millis(240);
 const _: () = assert!(LOAN_MARGIN.as_millis() < RENEW_BEFORE.as_millis());
 const _: () = assert!(RENEW_BEFORE.as_millis() < LEASE.as_millis());
 
+/// A request for attributes gets the result of its thread's lookup within this time. Assumes that no change on another
+/// machine and no message about it are faster. Otherwise one `fstat` can miss that change ("After a stall or a suspend").
+pub(crate) const SAME_CALL_WITHIN: Duration = Duration::from_micros(200);
+
 /// A suspend of this length ends the leases. A shorter one cannot be told from the delay between two readings of clocks,
 /// and uses up the leader's margin.
 pub(crate) const SUSPEND_NOTICED_ABOVE: Duration = Duration::from_millis(10);

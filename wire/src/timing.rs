@@ -22,7 +22,7 @@ const _: () = assert!(LEASE.as_millis() * 11 <= LEASE_AT_LEADER.as_millis() * 10
 /// not wait for them.
 pub const LEASE_RESUMABLE: Duration = Duration::from_secs(60);
 
-/// How long the leader keeps a removed inode that was leased, or that is no regular file. Assumes that a client reports
+/// How long the leader keeps a removed inode that was leased, or that is under 1 MiB. Assumes that a client reports
 /// within this time that it uses the inode. Otherwise calls on it fail with `ESTALE` ("Loss with an error").
 pub const USE_REPORTED_WITHIN: Duration = Duration::from_secs(1);
 

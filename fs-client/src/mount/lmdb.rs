@@ -1,6 +1,6 @@
 //! Keeps shared memory of LMDB's kind on one machine at a time.
 //!
-//! The first user of such a file locks its first byte exclusively, maps and initialises it, and makes the lock a shared
+//! The first user of such a file locks its first byte exclusively, then maps and initialises it, and makes the lock a shared
 //! one. Later users take that shared lock. Their mutexes are in the mapping, so they exclude no other machine. The mount
 //! *marks* such a handle with a lock of its own. It also [announces](super::writers) the handle of a process that has
 //! mapped another file which is open for writing.
@@ -10,9 +10,10 @@
 //! 2. A process that has opened the file before the mark gets no lock if the first user is announced (the same).
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use rustix::io::Errno;
-use wire::meta::{LockHeld, LockKind, LockMode, LockRange};
+use wire::meta::{LockKind, LockMode, LockRange};
 
 use super::convert::errno;
 use super::lock_order::LockOrder;
@@ -25,12 +26,13 @@ const IN_USE: LockRange = LockRange { start: 0, end: 0 };
 /// The byte of the marks. No announcement has it.
 const MARK: (u64, u64) = (FIRST_BYTE, FIRST_BYTE);
 
-/// Whether a lock may say that its process uses the file as shared memory.
-pub(super) fn is_in_use_lock(file: &File, lock: &Lock) -> bool {
-    file.options().write
-        && lock.kind == LockKind::Range
-        && lock.range == IN_USE
-        && lock.mode == LockMode::Shared
+fn is_on_first_byte(file: &File, lock: &Lock, mode: LockMode) -> bool {
+    file.options().write && lock.kind == LockKind::Range && lock.range == IN_USE && lock.mode == mode
+}
+
+/// Whether a process has such a mapping, or `unseen` if the mount cannot see its mappings.
+fn has_mapping(mappings: Option<&[Mapping]>, unseen: bool, test: impl Fn(&Mapping) -> bool) -> bool {
+    mappings.map_or(unseen, |all| all.iter().any(test))
 }
 
 async fn mark(client: &Client, file: &Arc<File>) -> Result<(), Error> {
@@ -50,27 +52,38 @@ pub(super) async fn before_lock(
     lock: Lock,
     caller: &LockOrder,
 ) -> Result<(), Error> {
-    let is_replaced = |(kind, held): &(LockKind, LockHeld)| {
-        let is_own = *kind == lock.kind && held.session == client.session() && held.owner == lock.owner;
-        is_own && held.range == IN_USE && held.mode == LockMode::Exclusive
-    };
-    if !client.locks_on(file.ino()).await?.locks.iter().any(is_replaced) {
+    if !file.may_initialise.swap(false, Ordering::Relaxed) || !is_on_first_byte(file, &lock, LockMode::Shared)
+    {
         return Ok(());
     }
     let mappings = caller.mappings().await;
-    let has_mapping =
-        |test: &dyn Fn(&Mapping) -> bool| mappings.as_ref().is_none_or(|all| all.iter().any(test));
-    let is_mapped = has_mapping(&|mapping| mapping.ino == file.ino() && mapping.takes_stores);
-    let is_writer = has_mapping(&|mapping| mapping.ino != file.ino() && !client.is_at_rest(mapping.ino));
-    if is_mapped {
+    let is_memory = |mapping: &Mapping| mapping.ino == file.ino() && mapping.takes_stores;
+    let is_database = |mapping: &Mapping| mapping.ino != file.ino() && !client.is_at_rest(mapping.ino);
+    if has_mapping(mappings.as_deref(), true, is_memory) {
         mark(client, file).await?;
+        if has_mapping(mappings.as_deref(), true, is_database) {
+            writers::announce(client, file).await?;
+        }
     }
-    if is_mapped && is_writer { writers::announce(client, file).await } else { Ok(()) }
+    Ok(())
 }
 
-/// Rule 2, after the grant. It marks the handle of a later user, who may outlast the first.
-pub(super) async fn after_lock(client: &Client, file: &Arc<File>) -> Result<(), Error> {
-    if find_mark(client, file).await?.is_none() {
+/// Notes a first user after the grant of its lock, for which it does not wait. It marks the handle of a later user, who
+/// may outlast the first.
+pub(super) async fn after_lock(
+    client: &Client,
+    file: &Arc<File>,
+    lock: Lock,
+    caller: &LockOrder,
+    may_wait: bool,
+) -> Result<(), Error> {
+    if !may_wait && is_on_first_byte(file, &lock, LockMode::Exclusive) {
+        // A program that has mapped the file before uses the lock to take turns.
+        let is_mapped =
+            has_mapping(caller.mappings().await.as_deref(), false, |mapping| mapping.ino == file.ino());
+        file.may_initialise.store(!is_mapped, Ordering::Relaxed);
+    }
+    if !is_on_first_byte(file, &lock, LockMode::Shared) || find_mark(client, file).await?.is_none() {
         return Ok(());
     }
     if writers::is_announced_elsewhere(client, file).await? {

@@ -29,6 +29,7 @@ mod quota_attributes;
 mod recheck;
 mod rollback_attribute;
 mod root;
+mod same_call;
 mod sqlite;
 mod table;
 mod trash;

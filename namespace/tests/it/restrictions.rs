@@ -269,6 +269,27 @@ fn grants_follow_the_rights_on_the_file() {
     assert_eq!([true, false].map(|write| holder.admit(&mut grant(secret, write)).is_ok()), [true, false]);
 }
 
+/// A mount reports its working directories as open.
+#[test]
+fn only_an_open_file_stays_reachable_outside_the_directory() {
+    let mut world = World::new();
+    let [top, outside] = ["top", "outside"].map(|text| world.mkdir(ROOT, text));
+    let inside = world.mkdir(top, "inside");
+    let file = world.file(outside, "file");
+    let holder = Guard {
+        state: world.store(),
+        restrictions: Restrictions { read_only: false, no_root: false, dir: Some(top) },
+        version: 5,
+        is_open: &|_| Ok(true),
+        has_write_lease: &|_| Ok(false),
+    };
+    let is_admitted = |mut request: FsRequest| holder.admit(&mut request).is_ok();
+    assert!(is_admitted(read(file)) && !is_admitted(list(outside)));
+    assert!(
+        is_admitted(FsRequest::EntryOf(Added(inside))) && !is_admitted(FsRequest::EntryOf(Added(outside)))
+    );
+}
+
 #[test]
 fn client_without_root_cannot_swap_an_entry_after_its_check() {
     let mut world = World::new();

@@ -83,6 +83,16 @@ impl Client {
         })
     }
 
+    /// Counts this client's attribute flushes and delegated operations.
+    pub(crate) fn changes(&self) -> u64 {
+        self.namespace().changes()
+    }
+
+    /// Whether an inode is open here, or has a write lease.
+    pub(crate) fn is_in_use(&self, ino: Ino) -> bool {
+        self.files.table.get(ino).is_some()
+    }
+
     /// The attributes and the content of an open file, if a lease or a delegation shows them.
     pub(crate) fn known_content(&self, inode: &Inode) -> Option<(Attr, Content)> {
         if inode.state().writeback.lease.is_lost() {

@@ -104,6 +104,8 @@ pub struct File {
     pub(crate) closed: AtomicBool,
     /// It counts for the inode's page hashes.
     pub(super) is_mappable: AtomicBool,
+    /// Its last lock may be that of a process which is about to map the file and to initialise it as shared memory.
+    pub(crate) may_initialise: AtomicBool,
     pub(super) guards: Vec<Arc<Guard>>,
 }
 
@@ -220,6 +222,7 @@ impl Files {
             lost: AtomicBool::new(false),
             closed: AtomicBool::new(false),
             is_mappable: AtomicBool::new(false),
+            may_initialise: AtomicBool::new(false),
             guards: guards::of_operation(),
         })
     }

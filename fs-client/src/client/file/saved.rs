@@ -186,6 +186,7 @@ impl File {
             token: _,
             readahead: _,
             closed: _,
+            may_initialise: _,
         } = self;
         let syncs = match sync {
             SyncMode::None => false,
@@ -342,6 +343,7 @@ impl Files {
             lost: AtomicBool::new(saved.is_lost),
             closed: AtomicBool::new(false),
             is_mappable: AtomicBool::new(false),
+            may_initialise: AtomicBool::new(false),
             guards: guards_at(guards, &saved.guards)?,
         });
         if saved.is_mappable {

@@ -1,6 +1,7 @@
 //! Lock requests. A signal interrupts a wait for a lock.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use rustix::io::Errno;
 use tokio::sync::Notify;
@@ -22,20 +23,15 @@ async fn take(
     caller: &LockOrder,
     cancelled: Option<&Notify>,
 ) -> Result<(), Error> {
-    let is_in_use_lock = lmdb::is_in_use_lock(file, &lock);
     // A conversion lets other processes in.
     let may_convert = client.may_hold(file.ino(), lock.kind, lock.owner);
     if may_convert {
         caller.before_release().await?;
     }
-    if may_convert && is_in_use_lock {
-        lmdb::before_lock(client, file, lock, caller).await?;
-    }
+    lmdb::before_lock(client, file, lock, caller).await?;
     client.lock(file, lock, cancelled).await?;
     let prepare = async {
-        if is_in_use_lock {
-            lmdb::after_lock(client, file).await?;
-        }
+        lmdb::after_lock(client, file, lock, caller, cancelled.is_some()).await?;
         caller.after_grant(file.ino()).await
     };
     let prepared = prepare.await;
@@ -82,6 +78,7 @@ impl Adapter {
         let kernel::Lock { kind, owner, range, mode, pid, .. } = asked;
         let caller = self.lock_order(thread);
         let Some(mode) = mode else {
+            file.may_initialise.store(false, Ordering::Relaxed);
             return self.spawn_nothing(reply, |client| async move {
                 let written = caller.before_release().await;
                 client.unlock(&file, kind, owner, range).await.and(written)

@@ -21,6 +21,7 @@ use super::lent::Lent;
 use super::lookups::{Caller, Lookups};
 use super::recheck::Recheck;
 use super::root::Root;
+use super::same_call::SameCall;
 use super::sqlite::SharedMemoryFiles;
 use super::trash;
 use super::volume::{self, ControlHandle};
@@ -50,6 +51,8 @@ pub(crate) struct Adapter {
     /// See [`Handler::begin`].
     maps_direct: AtomicBool,
     pub(super) lent: Arc<Lent>,
+    /// The last lookup of each thread, with [`Client::changes`] before it.
+    same_call: Arc<SameCall<(Attr, u64)>>,
     by_name: Arc<ByName>,
     lookups: Arc<Lookups>,
     pub(super) pages: Arc<PageCache>,
@@ -151,6 +154,7 @@ impl Adapter {
             root,
             syncs_writes: config.sync,
             maps_direct: AtomicBool::new(false),
+            same_call: Arc::default(),
             by_name: Arc::default(),
             lookups,
             shared_memory: Arc::default(),
@@ -302,6 +306,15 @@ impl Adapter {
     fn dispatch(&self, request: &Request<'_>, reply: Reply) {
         use Operation as O;
         let ino = self.ino(request.node);
+        let asks = matches!(request.operation, O::GetAttr { .. } | O::StatX).then_some(ino);
+        if let Some((attr, changes)) = self.same_call.take(request.pid, asks)
+            && self.client.changes() == changes
+            && !self.client.is_in_use(ino)
+            && self.lent.is_open(ino)
+            && self.lent.has_rights(&attr)
+        {
+            return self.lent.reply_attr(reply, self.attr_reply(request.pid, &request.operation), &attr);
+        }
         if let Some(dir) = changes::watched(request.node) {
             return self.watch(dir, request, reply);
         }

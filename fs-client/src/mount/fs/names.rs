@@ -21,7 +21,7 @@ use crate::mount::{changes, sqlite, volume};
 const STICKY: u16 = 0o1000;
 
 impl Adapter {
-    fn attr_reply(&self, thread: u32, asked: &Operation<'_>) -> AttrReply {
+    pub(super) fn attr_reply(&self, thread: u32, asked: &Operation<'_>) -> AttrReply {
         let (is_extended, is_own) = (matches!(asked, Operation::StatX), self.kernel.is_own_thread(thread));
         AttrReply { is_extended, is_own }
     }
@@ -98,6 +98,7 @@ impl Adapter {
             return self.lent.reply_lookup(reply, &pending, (parent, &entry), found.as_ref());
         }
         let lent = self.lent.clone();
+        let same_call = self.same_call.clone();
         self.spawn(reply, |client, reply| async move {
             if is_watch {
                 return match changes::lookup(&client, parent, entry).await {
@@ -105,6 +106,7 @@ impl Adapter {
                     Err(error) => reply.error(error.errno_of_name()),
                 };
             }
+            let changes = client.changes();
             let found = match client.lookup(parent, entry.clone()).await {
                 Ok(attr) if is_virtual(attr.ino) => {
                     return snapshots::reply_entry(&client, reply, parent, attr);
@@ -118,6 +120,7 @@ impl Adapter {
             };
             if let Some(attr) = &found {
                 note(attr.ino);
+                same_call.tell(thread, attr.ino, (attr.clone(), changes));
                 lent.until_rights(attr).await;
             }
             lent.reply_lookup(reply, &pending, (parent, &entry), found.as_ref());

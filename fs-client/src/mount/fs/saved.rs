@@ -82,6 +82,7 @@ impl Adapter {
             // Without it, the kernel repeats its lookups.
             lookups: _,
             // Caches.
+            same_call: _,
             pages: _,
             kernel: _,
         } = self;

@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 use wire::id::Ino;
-use wire::meta::{FileKind, RecalledFor, Timestamp};
+use wire::meta::{RecalledFor, Timestamp};
 use wire::timing::{OWN_USE_REPORTED_WITHIN, USE_REPORTED_WITHIN};
 
 use crate::bricks::leader::throttle::Throttle;
@@ -26,8 +26,10 @@ use crate::store::{Read, keys};
 use crate::txn::load;
 
 /// The pause after a pass that deferred many orphans, because each pass examines all of them again.
-const BUSY_PAUSE: Duration = Duration::from_millis(250);
+const BUSY_PAUSE: Duration = Duration::from_millis(500);
 const MANY_DEFERRED: usize = 64;
+/// A file of this size is freed sooner, because its owner may be waiting for the quota.
+const LARGE_FILE_BYTES: u64 = 1 << 20;
 
 /// Runs until the leader term ends.
 pub async fn run(reclaim: Arc<Reclaim>, mut stop: Stop) {
@@ -119,7 +121,7 @@ fn is_young(reclaim: &Reclaim, ino: Ino) -> Result<bool, Error> {
         return Ok(true);
     }
     let Some(inode) = load::<Inode>(&*reclaim.ctx.db, &keys::inode(ino))? else { return Ok(false) };
-    let min_age = if inode.kind == FileKind::File { OWN_USE_REPORTED_WITHIN } else { USE_REPORTED_WITHIN };
+    let min_age = if inode.size >= LARGE_FILE_BYTES { OWN_USE_REPORTED_WITHIN } else { USE_REPORTED_WITHIN };
     let now = SystemTime::now();
     // A `ctime` in the future comes from another clock.
     Ok((Timestamp::from(now - min_age)..=Timestamp::from(now)).contains(&inode.ctime))
