@@ -75,7 +75,11 @@ pub(crate) const WRITE_DELIVERED_WITHIN: Duration = Duration::from_secs(300);
 pub(crate) const HOLD_AFTER: Duration = Duration::from_millis(5);
 const _: () = assert!(10 * HOLD_AFTER.as_millis() <= OWN_USE_REPORTED_WITHIN.as_millis());
 
+/// Assumes that `/proc` shows a process's use of an inode within this time after its lookup. Otherwise calls on it can fail
+/// with `ESTALE` after a removal ("Loss with an error").
+pub(crate) const LOOKUP_USED_WITHIN: Duration = Duration::from_secs(1);
+
 /// The mount looks for held inodes after once or twice this time. Assumes that the scan ends before the leader has
 /// dropped the leases. Otherwise calls on a removed inode fail with `ESTALE` ("Loss with an error").
 pub(crate) const SCAN_EVERY: Duration = Duration::from_secs(20);
-const _: () = assert!(2 * SCAN_EVERY.as_secs() < LEASE_RESUMABLE.as_secs());
+const _: () = assert!(2 * SCAN_EVERY.as_secs() + LOOKUP_USED_WITHIN.as_secs() < LEASE_RESUMABLE.as_secs());

@@ -5,7 +5,7 @@
 //!
 //! 1. The kernel gets an inode under a lease, whose recall reports a removal until the next scan. An inode that has no
 //!    lease is held until that scan (`tests`: `hosts_held`).
-//! 2. A hold ends when the kernel forgets the inode, or when a scan that began after it misses the inode
+//! 2. A hold ends when the kernel forgets the inode, or when a scan that began a second after it misses the inode
 //!    (`only_a_later_scan_ends_a_hold`).
 
 use std::collections::{HashMap, HashSet};
@@ -19,10 +19,10 @@ use wire::id::Ino;
 use super::kernel::KernelPages;
 use crate::client::Client;
 use crate::locked;
-use crate::timing::{HOLD_AFTER, SCAN_EVERY};
+use crate::timing::{HOLD_AFTER, LOOKUP_USED_WITHIN, SCAN_EVERY};
 
 /// The shortest pause between two scans.
-const MIN_SCAN_PAUSE: Duration = Duration::from_secs(2);
+const MIN_SCAN_PAUSE: Duration = Duration::from_secs(1);
 /// The pause after a scan is so many times as long as the scan, up to [`SCAN_EVERY`].
 const SCAN_PAUSE_FACTOR: u32 = 300;
 
@@ -37,7 +37,9 @@ struct Table {
 impl Table {
     /// Ends the holds that a scan has not confirmed, and returns them.
     fn end_unconfirmed(&mut self, found: &HashSet<Ino>, scan_begun: Instant) -> Vec<Ino> {
-        let ended = self.holds.extract_if(|ino, since| *since < scan_begun && !found.contains(ino));
+        let ended = self
+            .holds
+            .extract_if(|ino, since| *since + LOOKUP_USED_WITHIN <= scan_begun && !found.contains(ino));
         ended.map(|(ino, _)| ino).collect()
     }
 }
@@ -110,6 +112,7 @@ impl Held {
         loop {
             // After the timeout, the leases of the last lookups are about to end.
             let _ = timeout(SCAN_EVERY, self.needs_scan.notified()).await;
+            sleep(LOOKUP_USED_WITHIN).await;
             let begun = Instant::now();
             match kernel.scan().await {
                 Ok(found) => {
@@ -139,8 +142,8 @@ mod tests {
     #[test]
     fn only_a_later_scan_ends_a_hold() {
         let before = Instant::now();
-        let begun = before + HOLD_AFTER;
-        let holds = [(Ino(1), before), (Ino(2), before), (Ino(3), begun + HOLD_AFTER)].into();
+        let begun = before + LOOKUP_USED_WITHIN;
+        let holds = [(Ino(1), before), (Ino(2), before), (Ino(3), before + HOLD_AFTER)].into();
         let mut table = Table { holds, ..Table::default() };
         assert_eq!(table.end_unconfirmed(&[Ino(2)].into(), begun), [Ino(1)]);
         assert_eq!(table.holds.len(), 2);

@@ -42,7 +42,8 @@ async fn mark(client: &Client, file: &Arc<File>) -> Result<(), Error> {
 /// `None` if the file has no mark, and otherwise whether the mark that was found is this mount's.
 async fn find_mark(client: &Client, file: &Arc<File>) -> Result<Option<bool>, Error> {
     let holder = client.test_lock(file, writers::lock(file, MARK, LockMode::Exclusive)).await?;
-    Ok(holder.map(|(_, is_here)| is_here))
+    // A program's lock to the end of the file covers that byte too.
+    Ok(holder.filter(|(held, _)| held.range.start == FIRST_BYTE).map(|(_, is_here)| is_here))
 }
 
 /// Marks the handle of a first user, before it makes its lock a shared one.

@@ -1,7 +1,7 @@
 //! Makes a lock order what the kernel does without a request: loads and stores of mappings, `sendfile` and `splice`.
 //!
 //! The lock's file need not be the one with the data. The mount therefore looks at the files of the process that makes the
-//! call, or at all open files if it cannot see that process.
+//! call, and at those of its ancestors, for which `flock(1)` takes locks. It takes all open files if it cannot see the process.
 //!
 //! 1. Before a process gives a lock up, the kernel writes back the stores of its mappings (`tests`: `hosts_mappings`).
 //! 2. Before a process gets a lock, the kernel has the present pages and sizes of its files (the same).
@@ -11,6 +11,7 @@ use std::sync::Arc;
 use wire::id::Ino;
 
 use super::kernel::KernelPages;
+use super::process::Process;
 use super::sqlite::SharedMemoryFiles;
 use super::usage::{self, Mapping};
 use crate::client::{CachedFile, PageCache};
@@ -26,16 +27,26 @@ pub(super) struct LockOrder {
 }
 
 impl LockOrder {
-    /// Reads `/proc`, which can wait for a thread that waits for this mount.
-    async fn read_proc<T: Send + 'static>(&self, read: fn(u32, &str) -> Option<T>) -> Option<T> {
+    /// Reads `/proc` for the thread and its ancestors. That can wait for a thread that waits for this mount.
+    async fn read_lineage<I>(&self, read: fn(u32, &str) -> Option<I>) -> Option<Vec<I::Item>>
+    where
+        I: IntoIterator<Item: Send> + 'static,
+    {
         let thread = self.thread;
         let kernel = self.kernel.clone();
-        tokio::task::spawn_blocking(move || read(thread, kernel.device())).await.ok().flatten()
+        let of_all = move || {
+            let ancestors = Process::of(thread)?.lineage().skip(1);
+            let inherited = ancestors.filter_map(|process| read(process.pid, kernel.device())).flatten();
+            Some(read(thread, kernel.device())?.into_iter().chain(inherited).collect())
+        };
+        tokio::task::spawn_blocking(of_all).await.ok().flatten()
     }
 
     /// The thread's mappings of this mount. `None` if they are unknown.
     pub(super) async fn mappings(&self) -> Option<Vec<Mapping>> {
-        self.read_proc(usage::mappings).await
+        let thread = self.thread;
+        let kernel = self.kernel.clone();
+        tokio::task::spawn_blocking(move || usage::mappings(thread, kernel.device())).await.ok().flatten()
     }
 
     /// Rule 1.
@@ -44,7 +55,7 @@ impl LockOrder {
         let mut files =
             self.pages.files_that(|file| file.may_have_stores() && !self.shared_memory.has(file.ino()));
         if !files.is_empty()
-            && let Some(mappings) = self.mappings().await
+            && let Some(mappings) = self.read_lineage(usage::mappings).await
         {
             files.retain(|file| mappings.contains(&Mapping { ino: file.ino(), takes_stores: true }));
         }
@@ -69,7 +80,7 @@ impl LockOrder {
         let mut files =
             self.pages.files_that(|file: &CachedFile| file.ino() != locked && file.may_be_behind());
         if !files.is_empty()
-            && let Some(used) = self.read_proc(usage::open_or_mapped).await
+            && let Some(used) = self.read_lineage(usage::open_or_mapped).await
         {
             files.retain(|file| used.contains(&file.ino()));
         }

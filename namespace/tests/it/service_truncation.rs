@@ -334,8 +334,10 @@ async fn truncation_does_not_wait_behind_the_backlog() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn freeing_waits_briefly_for_a_returning_brick() {
+    // The leader keeps a smaller file for a second anyway.
+    const LARGE: u64 = 1 << 20;
     let (cluster, client, files) = missed_truncations(1).await;
-    let removed = client.file("removed", 100).await;
+    let removed = client.file("removed", LARGE).await;
     cluster.bricks[1].failing_ino.store(files[0].0, Ordering::SeqCst);
     restart_brick(&cluster).await;
     let started = Instant::now();
@@ -344,7 +346,7 @@ async fn freeing_waits_briefly_for_a_returning_brick() {
     assert!(started.elapsed() >= Duration::from_secs(1));
     let mut fastest = LONG;
     for _ in 0..3 {
-        let (next, started) = (client.file("next", 100).await, Instant::now());
+        let (next, started) = (client.file("next", LARGE).await, Instant::now());
         client.unlink("next").await;
         until_freed(&client, next).await;
         fastest = fastest.min(started.elapsed());

@@ -6,7 +6,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, OpenOptionsExt, symlink};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::ExitStatus;
+use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -67,6 +67,27 @@ impl User {
         }
         Ok(())
     }
+}
+
+/// `flock(1)` has only the lock's descriptor, and its parent has the mapping.
+fn a_child_takes_the_lock_for_its_parent(dirs: &[PathBuf; 2]) -> Result<()> {
+    fs::write(dirs[0].join("data"), [0; PAGE])?;
+    let user = |machine: usize| User::new(&dirs[machine], machine, LockKind::Flock, "lock");
+    let mut users = [user(0)?, user(1)?];
+    for turn in 0..10 {
+        let User { data, lock, .. } = &mut users[usize::from(turn % 2)];
+        let flock = |option: &str| -> Result<()> {
+            let status = Command::new("flock").args([option, "0"]).stdin(lock.try_clone()?).status()?;
+            ensure!(status.success(), "flock {option}: {status}");
+            Ok(())
+        };
+        flock("--exclusive")?;
+        let seen = data.read(Way::Mapping)?[0];
+        ensure!(seen == turn, "turn {turn} has seen {seen}");
+        data.mapping.write(0, &[turn + 1]);
+        flock("--unlock")?;
+    }
+    Ok(())
 }
 
 /// The machines take turns as the writer. The other one reads first in one way, and then in all.
@@ -239,6 +260,7 @@ fn locks_order_mappings_and_no_store_is_lost() -> Result<()> {
             check(&format!("{kind:?}-on-{file}"), &|dirs| the_next_holder_sees_everything(dirs, kind, file))?;
         }
     }
+    check("flock-command", &a_child_takes_the_lock_for_its_parent)?;
     check("write-and-store", &a_write_and_a_store_share_a_page)?;
     for size in [100, 2 * PAGE] {
         check(&format!("equal-stores-{size}"), &|dirs| equal_stores_lose_no_update(dirs, size))?;

@@ -276,10 +276,10 @@ fn a_removed_directory_is_there_for_who_has_it() -> Result<()> {
     let dir = File::open(&path)?;
     let before = dir.metadata()?;
     std::fs::remove_dir(&path)?;
-    wait::until_true("the namespace has forgotten it", LIMIT, || Ok(cluster.status()?["orphans"] == 0))?;
     let left = dir.metadata()?;
     ensure!((left.ino(), left.mode(), left.nlink()) == (before.ino(), before.mode(), 0), "{left:?}");
     drop(dir);
+    wait::until_true("the namespace has freed it", LIMIT, || Ok(cluster.status()?["orphans"] == 0))?;
     cluster.check(false)?;
     cluster.finish()
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use rustix::fs::RenameFlags;
 use rustix::io::Errno;
 use wire::id::Ino;
-use wire::meta::{AttrChanges, FileKind, KernelCheck, Name, RenameMode};
+use wire::meta::{AttrChanges, FileKind, KernelCheck, Name, RenameMode, TRASH_NAME};
 use wire::status::FsError;
 
 use super::{Adapter, after, snapshots};
@@ -78,6 +78,8 @@ impl Adapter {
 
     fn look_up_entry(&self, caller: Caller, (parent, entry): (Ino, &[u8]), reply: Reply) {
         let (is_watch, thread) = (changes::is_watch(entry), caller.thread);
+        // The lookup of a trash waits for the delegated removals.
+        let is_trash = entry == TRASH_NAME;
         let pending = match self.needs_recheck(caller) {
             true => self.lookups.begin(caller, (parent, entry)),
             false => PendingLookup::default(),
@@ -91,6 +93,7 @@ impl Adapter {
             shared_memory.iter().for_each(|(files, open)| files.add(ino, open));
         };
         if !is_watch
+            && !is_trash
             && let Some(found) = self.client.known_name(parent, &entry)
             && found.as_ref().is_none_or(|attr| self.lent.has_rights(attr))
         {
@@ -291,7 +294,7 @@ impl Adapter {
                 if !with_attrs {
                     return listing.add(line.ino.0, line.position, kind, line.name);
                 }
-                let needs_lookup = sqlite::is_shared_memory(line.name);
+                let needs_lookup = line.name == TRASH_NAME || sqlite::is_shared_memory(line.name);
                 let entry = line.entry.filter(|_| offers && !needs_lookup);
                 let known = || offer.listed((dir.ino, &entry?.name), line.ino);
                 listing.add_with((line.ino.0, line.position), (kind, line.name), known)
