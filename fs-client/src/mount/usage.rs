@@ -5,7 +5,7 @@
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, statx};
+use rustix::fs::{AtFlags, CWD, FileType, Statx, StatxFlags, statx};
 use wire::id::Ino;
 
 use super::table;
@@ -61,8 +61,10 @@ pub(super) fn held_by_all(device: &str) -> HashSet<Holding> {
         for link in descriptors(&process) {
             held.extend(holding(&link, device).filter(|held| !held.is_file || is_path_only(&link)));
         }
-        // A process sees only the mounts below its root.
-        let view = ["ns/mnt", "root"].map(|link| std::fs::read_link(process.join(link)).ok());
+        // A process sees only the mounts below its root. The link's text is `/` for several roots, such as the kernel's own.
+        let root = identify(&process.join("root"))
+            .map(|root| (root.stx_dev_major, root.stx_dev_minor, root.stx_ino));
+        let view = (std::fs::read_link(process.join("ns/mnt")).ok(), root);
         if mount_namespaces.insert(view) {
             let bound = table::read_at(&process).into_iter().filter(|mount| mount.device == device);
             let in_root = |path: &Path| process.join("root").join(path.strip_prefix("/").unwrap_or(path));
@@ -90,9 +92,13 @@ fn is_path_only(link: &Path) -> bool {
     rustix::fs::lstat(link).is_ok_and(|link| link.st_mode & 0o777 == 0)
 }
 
-fn holding(path: &Path, device: &str) -> Option<Holding> {
+fn identify(path: &Path) -> Option<Statx> {
     let flags = AtFlags::STATX_DONT_SYNC | AtFlags::NO_AUTOMOUNT;
-    let found = statx(CWD, path, flags, StatxFlags::INO | StatxFlags::TYPE).ok()?;
+    statx(CWD, path, flags, StatxFlags::INO | StatxFlags::TYPE).ok()
+}
+
+fn holding(path: &Path, device: &str) -> Option<Holding> {
+    let found = identify(path)?;
     let kind = FileType::from_raw_mode(found.stx_mode.into());
     let held = Holding { ino: Ino(found.stx_ino), is_dir: kind.is_dir(), is_file: kind.is_file() };
     (format!("{}:{}", found.stx_dev_major, found.stx_dev_minor) == device).then_some(held)
@@ -115,6 +121,21 @@ mod tests {
             assert_eq!(parsed(rights, "00:2f 9   /mnt/a b"), Some(Mapping { ino: Ino(9), takes_stores }));
         }
         assert_eq!(parsed("rw-s", "00:47 9   /mnt/other"), None);
+    }
+
+    /// The kernel's threads can be in the same mount namespace, with a root that shows no mount.
+    #[test]
+    fn bind_mount_holds_its_source() {
+        if !rustix::process::geteuid().is_root() {
+            return eprintln!("skipped: only root can mount");
+        }
+        let [source, target] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let meta = source.path().metadata().unwrap();
+        let device = format!("{}:{}", rustix::fs::major(meta.dev()), rustix::fs::minor(meta.dev()));
+        rustix::mount::mount_bind(source.path(), target.path()).unwrap();
+        let held = held_by_all(&device);
+        rustix::mount::unmount(target.path(), rustix::mount::UnmountFlags::DETACH).unwrap();
+        assert!(held.iter().any(|held| held.ino == Ino(meta.ino())));
     }
 
     #[test]
