@@ -10,6 +10,7 @@
 //!    (`name_of_the_watch_file_is_reserved`).
 
 mod handle;
+mod source;
 mod text;
 
 use wire::id::Ino;
@@ -20,6 +21,7 @@ use crate::client::Client;
 use crate::error::Error;
 
 pub(super) use handle::{Polled, SavedWatch, WatchHandle};
+pub(super) use source::Source;
 
 /// The node id of a watch is its directory's inode number with this bit, which no inode has.
 const NODE: u64 = 1 << 63;

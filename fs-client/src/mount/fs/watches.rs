@@ -10,12 +10,11 @@ use wire::id::{Ino, JournalIndex};
 use wire::meta::ACL_ACCESS;
 
 use super::Adapter;
-use crate::client::Client;
 use crate::error::Error;
 use crate::locked;
-use crate::mount::changes::{Polled, WatchHandle, attr_of};
+use crate::mount::changes::{Polled, Source, WatchHandle, attr_of};
 use crate::mount::convert::errno;
-use crate::mount::kernel::{self, Notifier, Operation, Reply, Request};
+use crate::mount::kernel::{self, Operation, Reply, Request};
 use crate::mount::lent::ReplyKind;
 
 /// The pause after a failed request.
@@ -24,9 +23,9 @@ const AGAIN: Duration = Duration::from_secs(1);
 const LOOK: Duration = Duration::from_secs(1);
 
 /// Waits for more events. If the namespace is unreachable, it pauses and returns without any.
-async fn fetch(client: &Client, watch: &WatchHandle) -> Result<(), Error> {
+async fn fetch(source: &Source, watch: &WatchHandle) -> Result<(), Error> {
     let (after, wait) = (watch.after(), locked(&watch.polls).begin());
-    match client.watch(watch.dir, Some(after), wait).await {
+    match source.events(watch.dir, Some(after), wait).await {
         Ok(told) => {
             if told.changes.is_empty() {
                 locked(&watch.polls).was_quiet(wait);
@@ -44,25 +43,25 @@ async fn fetch(client: &Client, watch: &WatchHandle) -> Result<(), Error> {
 }
 
 /// Fetches the events that are available without waiting.
-async fn look(client: &Client, watch: &WatchHandle) -> Result<(), Error> {
+async fn look(source: &Source, watch: &WatchHandle) -> Result<(), Error> {
     let after = watch.after();
-    if let Ok(told) = timeout(LOOK, client.watch(watch.dir, Some(after), Duration::ZERO)).await {
+    if let Ok(told) = timeout(LOOK, source.events(watch.dir, Some(after), Duration::ZERO)).await {
         watch.absorb(after, &told?);
     }
     Ok(())
 }
 
 /// Fetches events until there are some, and then wakes the poller.
-async fn look_out(client: Client, kernel: Notifier, watch: Arc<WatchHandle>) {
+async fn look_out(source: Source, watch: Arc<WatchHandle>) {
     loop {
         if let Some(polled) = watch.lookout() {
-            kernel.wake(polled);
+            source.kernel.wake(polled);
             return;
         }
         let fetched = tokio::select! {
             biased;
             () = watch.closed.notified() => return,
-            fetched = fetch(&client, &watch) => fetched,
+            fetched = fetch(&source, &watch) => fetched,
         };
         if let Err(error) = fetched {
             // The next read reports the error.
@@ -109,6 +108,10 @@ impl Adapter {
         }
     }
 
+    fn source(&self, reply: &Reply) -> Source {
+        Source { client: self.client.clone(), kernel: reply.notifier(), root: self.root }
+    }
+
     fn stat_watch(&self, (dir, thread): (Ino, u32), extended: bool, reply: Reply) {
         let (lent, is_own) = (self.lent.clone(), self.kernel.is_own_thread(thread));
         self.spawn(reply, |client, reply| async move {
@@ -129,9 +132,9 @@ impl Adapter {
         if flags & OFlags::RWMODE != OFlags::RDONLY || flags.contains(OFlags::TRUNC) {
             return reply.error(Errno::PERM);
         }
-        let watches = self.watches.clone();
-        self.spawn(reply, |client, reply| async move {
-            match client.watch(dir, None, Duration::ZERO).await {
+        let (watches, source) = (self.watches.clone(), self.source(&reply));
+        self.spawn(reply, |_, reply| async move {
+            match source.events(dir, None, Duration::ZERO).await {
                 Ok(now) => {
                     let handle = watches.insert(Arc::new(WatchHandle::new(dir, now.until)));
                     let flags = kernel::OPEN_DIRECT | kernel::OPEN_STREAM | kernel::OPEN_NO_FLUSH;
@@ -148,8 +151,7 @@ impl Adapter {
         let Some(watch) = self.watches.get(handle) else { return reply.error(Errno::BADF) };
         let waits = !OFlags::from_bits_retain(flags).contains(OFlags::NONBLOCK);
         let (reply, cancel) = reply.later_unless_interrupted(self.interrupts());
-        let client = self.client.clone();
-        let mut ending = self.ending.subscribe();
+        let (source, mut ending) = (self.source(&reply), self.ending.subscribe());
         self.client.runtime().spawn(async move {
             let mut looked = false;
             loop {
@@ -161,7 +163,7 @@ impl Adapter {
                 }
                 looked = true;
                 let more =
-                    async { if waits { fetch(&client, &watch).await } else { look(&client, &watch).await } };
+                    async { if waits { fetch(&source, &watch).await } else { look(&source, &watch).await } };
                 tokio::select! {
                     biased;
                     () = cancel.notified() => return reply.error(Errno::INTR),
@@ -180,9 +182,9 @@ impl Adapter {
         if let Polled::Ready { ended } = watch.poll(None) {
             return reply.readable(ended);
         }
-        let kernel = reply.notifier();
+        let source = self.source(&reply);
         self.spawn(reply, |client, reply| async move {
-            if let Err(error) = look(&client, &watch).await {
+            if let Err(error) = look(&source, &watch).await {
                 // Report the file as readable, so that a read returns the error.
                 tracing::debug!(directory = %watch.dir, %error, "could not poll for change events");
                 return reply.readable(true);
@@ -192,7 +194,7 @@ impl Adapter {
                 Polled::Nothing { look_out: begins } => {
                     reply.not_readable();
                     if begins {
-                        client.runtime().spawn(look_out(client.clone(), kernel, watch));
+                        client.runtime().spawn(look_out(source, watch));
                     }
                 }
             }

@@ -71,6 +71,17 @@ impl Notifier {
         })
     }
 
+    /// Blocks until the calls that hold the locks of these inodes have released them. It invalidates nothing.
+    pub(in crate::mount) fn wait_for_locks(&self, nodes: &[u64]) -> io::Result<()> {
+        // The kernel takes the lock before it checks that the inode is a directory. No entry has a slash in its name.
+        self.on_own_thread(|device| {
+            nodes.iter().try_for_each(|node| match invalidate_entry(device, *node, b"/", 0) {
+                Ok(()) | Err(Errno::NOENT | Errno::NOTDIR) => Ok(()),
+                Err(error) => Err(error.into()),
+            })
+        })
+    }
+
     /// Sends notifications that wait for the lock of an inode.
     ///
     /// A thread cannot be killed in that wait. It therefore keeps none of the descriptors from which requests are read,
