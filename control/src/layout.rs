@@ -26,6 +26,7 @@
 //! images/, vms/, clusters/ 1777: see `vm::image`, `vm::client::create` and `vm::cluster`
 //! machines/, hosts/HOST/vms/  see `vm::state` and `vm::messages`
 //! streams/                 1777: see `ha::stream`
+//! steps/                   1777: see `queue::steps`
 //! jobs/reports/            UNIQUE@HOST.batch; below version 4 RUN@HOST.started, .ended   (to the master)
 //! jobs/ids/                1777: one file for each claimed job number, with the submission; owned by the submitter
 //! jobs/keys/               1777: UID/key, with which that user signs submissions
@@ -85,5 +86,18 @@ mod tests {
         assert_eq!(layout.cluster_id().unwrap(), id);
         assert_eq!(mode(layout.incoming()), 0o1777);
         assert_eq!(std::fs::read(layout.config().join("queues.toml")).unwrap(), b"# mine\n");
+    }
+
+    #[test]
+    fn a_directory_of_an_earlier_release_gets_what_it_lacks() {
+        let dir = tempfile::tempdir().unwrap();
+        let layout = Layout::new(dir.path());
+        init(dir.path()).unwrap();
+        let script = layout.slurm_bin().join("sstat");
+        std::fs::remove_dir(layout.steps()).unwrap();
+        std::fs::remove_file(&script).unwrap();
+        init(dir.path()).unwrap();
+        let mode = |path: PathBuf| std::fs::metadata(path).unwrap().permissions().mode() & 0o7777;
+        assert_eq!([layout.steps(), script].map(mode), [0o1777, 0o755]);
     }
 }

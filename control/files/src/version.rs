@@ -36,6 +36,8 @@ pub const LONG_DISK_NAMES: u16 = 4;
 pub const DISK_CLASSES: u16 = 4;
 /// Format 2 of the files of VMs and images.
 pub const VMS: u16 = 4;
+/// Format 5 of submissions, commands, the journal and the snapshot, and the settings that release 0.3.0 does not know.
+pub const SCHEDULER_5: u16 = 5;
 
 /// The virtual extended attribute in which a mount shows the cluster version.
 pub const ATTRIBUTE: &str = "user.brickyard.cluster_version";

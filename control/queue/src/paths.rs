@@ -47,6 +47,11 @@ pub trait QueuePaths: Borrow<Layout> {
         self.borrow().root().join("streams")
     }
 
+    /// The records of the steps of Slurm jobs, in one directory for each user.
+    fn steps(&self) -> PathBuf {
+        self.borrow().root().join("steps")
+    }
+
     /// The master's files about VMs and elastic nodes.
     fn machines(&self) -> PathBuf {
         self.borrow().root().join("machines")
@@ -133,8 +138,10 @@ impl QueuePaths for Layout {}
 /// The architectures that get a `bin/ARCH/qrsh`.
 const ARCHITECTURES: [&str; 3] = ["lx-amd64", "lx-arm64", "lx-other"];
 /// The commands in [`QueuePaths::slurm_bin`].
-pub const SLURM_COMMANDS: [&str; 10] =
-    ["sacct", "sacctmgr", "salloc", "sbatch", "scancel", "scontrol", "sinfo", "squeue", "srun", "sshare"];
+pub const SLURM_COMMANDS: [&str; 12] = [
+    "sacct", "sacctmgr", "salloc", "sbatch", "scancel", "scontrol", "seff", "sinfo", "squeue", "srun",
+    "sshare", "sstat",
+];
 
 /// The program's path differs between hosts, so the script takes it from the job's `BRICKYARD_PROGRAM`.
 fn script_for(command: &str) -> String {
@@ -159,7 +166,7 @@ pub fn create(disk: &Disk, layout: &Layout) -> Result<()> {
     ] {
         make(disk, &dir, OURS, false)?;
     }
-    for dir in [layout.ids(), layout.keys(), layout.incoming(), layout.streams()] {
+    for dir in [layout.ids(), layout.keys(), layout.incoming(), layout.streams(), layout.steps()] {
         make(disk, &dir, DROP_BOX, true)?;
     }
     for dir in ARCHITECTURES.map(|arch| layout.bin(arch)) {
