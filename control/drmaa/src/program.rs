@@ -7,6 +7,7 @@
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, Command};
 use std::sync::LazyLock;
@@ -67,6 +68,8 @@ fn start(mut command: Command, contact: &str) -> io::Result<(UnixStream, Child)>
     let (ours, theirs) = UnixStream::pair()?;
     command.arg("drmaa").stdin(OwnedFd::from(theirs.try_clone()?)).stdout(OwnedFd::from(theirs));
     command.envs((!contact.is_empty()).then_some(("BRICKYARD_ROOT", contact)));
+    // A signal to the application's process group, such as that of Ctrl-C, must not end the program.
+    command.process_group(0);
     Ok((ours, command.spawn()?))
 }
 
@@ -117,6 +120,17 @@ mod tests {
                     3000-4000 r--p 0 08:01 6    /opt/my dir/libdrmaa.so\n";
         assert_eq!(mapped_file(maps, 0x3000), Some("/opt/my dir/libdrmaa.so".into()));
         assert_eq!(mapped_file(maps, 0x2000), None);
+    }
+
+    #[test]
+    fn the_program_is_outside_the_applications_process_group() {
+        let mut command = Command::new("sh");
+        command.args(["-c", "cut -d ' ' -f 5 /proc/$$/stat"]);
+        let (mut socket, mut child) = start(command, "").unwrap();
+        let mut group = String::new();
+        socket.read_to_string(&mut group).unwrap();
+        assert!(child.wait().unwrap().success());
+        assert_eq!(group.trim(), child.id().to_string());
     }
 
     #[test]
