@@ -12,6 +12,7 @@
 
 mod control;
 mod jobs;
+mod native;
 mod protocol;
 mod start_time;
 mod submit;
@@ -20,6 +21,8 @@ use std::ffi::OsString;
 use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
 use std::time::Duration;
+
+use nix::sys::signal::{SigSet, Signal};
 
 use crate::{Failure, find, finish};
 use jobs::TaskRef;
@@ -31,6 +34,8 @@ pub const NAME: &str = "drmaa";
 /// Answers the request on standard input.
 pub fn main(args: Vec<OsString>) -> ExitCode {
     let serve = || {
+        // This process has its own process group. Under `stty tostop` a warning would stop it for ever.
+        SigSet::from(Signal::SIGTTOU).thread_block().map_err(std::io::Error::from)?;
         let is_misused = !args.is_empty() || std::io::stdin().is_terminal();
         let request = if is_misused { None } else { protocol::read(&mut std::io::stdin().lock()) };
         let request = request.ok_or_else(|| Failure::new("only libdrmaa.so runs this command"))?;

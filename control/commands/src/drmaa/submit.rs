@@ -15,12 +15,13 @@ use queue::lists;
 use queue::submission::Spec;
 
 use super::jobs::TaskRef;
+use super::native::Native;
 use super::protocol::{Code, Error};
 use super::start_time;
-use crate::options::getopt::{self, Given};
-use crate::options::{self, Options, ResourceRequest, Tasks, Tool, Validation, text};
+use crate::options::getopt::Given;
+use crate::options::{self, Options, ResourceRequest, Tasks, Validation, text};
 use crate::submit::{Submitter, TOO_MANY_JOBS};
-use crate::{Failure, UNABLE, qsub, slurm, wait};
+use crate::{Failure, UNABLE, qsub, slurm, wait, warn};
 
 const TASK: &str = "$drmaa_incr_ph$";
 const HOME: &str = "$drmaa_hd_ph$";
@@ -30,13 +31,6 @@ const CATEGORIES: &str = "job_categories";
 
 /// The values of the attributes, by their names without `drmaa_`.
 struct Template<'a>(BTreeMap<&'a str, Vec<&'a str>>);
-
-/// The options of a category and a native specification.
-#[derive(Debug)]
-enum Native {
-    GridEngine(Box<Options>),
-    Slurm(Vec<Given>),
-}
 
 fn denied(text: impl Into<String>) -> Error {
     Error::new(Code::Denied, text)
@@ -115,41 +109,26 @@ impl<'a> Template<'a> {
     }
 }
 
-impl Native {
-    /// `qsub` has no option with two dashes, and most of those of `sbatch` that it also has take other values.
-    fn parse(words: Vec<String>) -> Result<Native, String> {
-        let only_options =
-            |rest: Vec<String>| rest.first().map_or(Ok(()), |word| Err(format!("{word:?} isn't an option")));
-        let slurm = getopt::parse(&[options::slurm::OPTIONS], words.clone(), true)
-            .and_then(|(given, rest)| only_options(rest).map(|()| Native::Slurm(given)));
-        if words.iter().any(|word| word.starts_with("--")) {
-            return slurm;
+/// Reads the options of the template's category and its native specification.
+fn native(submitter: &Submitter, template: &Template<'_>) -> Result<Native, Error> {
+    let mut lines = String::new();
+    if let Some(category) = template.get("job_category") {
+        let path = submitter.layout.config().join(CATEGORIES).join(category);
+        if !names::plain_name(category) || !path.exists() {
+            return Err(denied(format!(
+                "there is no job category {category:?}: {} is missing",
+                path.display()
+            )));
         }
-        let is_valid = |native: &Native| matches!(native, Native::Slurm(given) if options::slurm::for_job(given, "job").is_ok());
-        options::parse(Tool::Submit, words)
-            .and_then(|(options, rest)| only_options(rest).map(|()| Native::GridEngine(Box::new(options))))
-            .or_else(|error| slurm.ok().filter(is_valid).ok_or(error))
+        lines = text_file::read(&path).map_err(|error| denied(error.to_string()))?;
     }
-
-    fn read(submitter: &Submitter, template: &Template<'_>) -> Result<Native, Error> {
-        let mut lines = String::new();
-        if let Some(category) = template.get("job_category") {
-            let path = submitter.layout.config().join(CATEGORIES).join(category);
-            if !names::plain_name(category) || !path.exists() {
-                return Err(denied(format!(
-                    "there is no job category {category:?}: {} is missing",
-                    path.display()
-                )));
-            }
-            lines = text_file::read(&path).map_err(|error| denied(error.to_string()))?;
-        }
-        let lines = lines
-            .split(['\n', '\r'])
-            .chain(template.get("native_specification").into_iter().flat_map(str::lines));
-        let words = lines.map(text::split).collect::<Result<Vec<_>, _>>();
-        let native = words.and_then(|words| Native::parse(words.concat()));
-        native.map_err(|text| denied(format!("the native specification is invalid: {text}")))
-    }
+    let lines = lines
+        .split(['\n', '\r'])
+        .chain(template.get("native_specification").into_iter().flat_map(str::lines));
+    let words = lines.map(text::split).collect::<Result<Vec<_>, _>>();
+    let defaults = || options::defaults(&submitter.layout, &submitter.me.home, &submitter.here);
+    let native = words.and_then(|words| Native::parse(words.concat(), defaults));
+    native.map_err(|text| denied(format!("the native specification is invalid: {text}")))
 }
 
 /// One job on its way to the queue.
@@ -282,7 +261,10 @@ pub(super) fn submit(tasks: &str, attributes: &[&str]) -> Result<Vec<String>, Er
     let command =
         template.get("remote_command").ok_or_else(|| denied("the job has no drmaa_remote_command"))?;
     let submitter = Submitter::find()?;
-    let native = Native::read(&submitter, &template)?;
+    let native = native(&submitter, &template)?;
+    for option in native.ignored() {
+        warn(&format!("{option} has no effect in a native specification"));
+    }
     let each = |range: TaskRange| (0..range.count()).map(move |index| range.task(index));
     // All tasks of an array have one working directory.
     let arrays = match tasks.filter(|_| template.get("wd").is_some_and(|dir| dir.contains(TASK))) {
@@ -326,20 +308,5 @@ mod tests {
             |field| Template::new(&[field]).directory("/home/ann", TaskRange::new(4, 4, 1)).unwrap();
         let fields = ["drmaa_wd=run$drmaa_incr_ph$", "drmaa_wd=$drmaa_hd_ph$/x", "drmaa_wd=/x"];
         assert_eq!(fields.map(directory), ["/home/ann/run4", "/home/ann/x", "/x"]);
-    }
-
-    #[test]
-    fn a_native_specification_is_for_qsub_unless_only_sbatch_can_read_it() {
-        let is_slurm =
-            |line| Native::parse(text::split(line).unwrap()).map(|native| matches!(native, Native::Slurm(_)));
-        for line in ["", "-q all.q -pe smp 4 -l h_vmem=1G", "-p -5 -N 2"] {
-            assert_eq!(is_slurm(line), Ok(false), "{line}");
-        }
-        for line in ["--mem=100 -N 2", "-p short -n 4"] {
-            assert_eq!(is_slurm(line), Ok(true), "{line}");
-        }
-        for (line, cause) in [("--nosuch", "--nosuch"), ("-cwd extra", "extra"), ("-nosuch", "-nosuch")] {
-            assert!(is_slurm(line).unwrap_err().contains(cause), "{line}");
-        }
     }
 }
