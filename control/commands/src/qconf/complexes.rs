@@ -215,5 +215,7 @@ fn put_own(files: &mut Files, row: &Row) -> Result<Vec<String>, String> {
     keys.into_iter().for_each(|(key, value)| forms::put(&mut table, key, value));
     files.put(&RESOURCE, name, Some(table));
     files.check().map_err(|error| error.to_string())?;
-    Ok(of_kind.into_iter().chain(of_requests).map(str::to_owned).collect())
+    let of_default =
+        (has_default && per.is_none()).then_some("the default has no effect: it is no consumable");
+    Ok([of_kind, of_requests, of_default].into_iter().flatten().map(str::to_owned).collect())
 }

@@ -426,7 +426,11 @@ impl Qconf<'_> {
                     old = resolved::names_in(&old, files.check()?.parallel_environments.keys());
                 }
                 let text = attributes::changed(attribute, option, &old, part.as_deref(), value)?;
-                if let Some(caveat) = forms::set(&mut table, attribute, &text).map_err(about)? {
+                let caveat = forms::set(&mut table, attribute, &text).map_err(about)?;
+                let is_missing = option == "-dattr" && forms::show(&table, attribute) == old;
+                if let Some(caveat) =
+                    caveat.or(is_missing.then(|| format!("{name} has no {value} to remove")))
+                {
                     warn(&format!("{}: {caveat}", attribute.name));
                 }
             }

@@ -87,20 +87,29 @@ impl Sheet {
         // Checking after each line takes time, so it is done only to find the lines that make the result invalid.
         let checks_each = !is_valid(files, &table) && is_valid(files, base);
         table = base.clone();
-        for line in &self.lines {
+        for (place, line) in self.lines.iter().enumerate() {
             let outcome = try_on(&mut table, |table| {
                 let caveat = set(table, line)?;
                 if checks_each {
                     put(files, table);
                     files.check().map_err(|error| error.to_string())?;
                 }
-                Ok(caveat)
+                Ok(caveat.or_else(|| replaced(kind, line, &self.lines[place + 1..])))
             });
             findings
                 .note(line, outcome.map_err(|why| why + &without(kind, &table, line).unwrap_or_default()));
         }
         put(files, &table);
     }
+}
+
+/// Names a later line that gives the same attribute another value.
+fn replaced(kind: &Kind, line: &Line, later: &[Line]) -> Caveat {
+    let name = |line: &Line| kind.attribute(&line.name).ok().map(|attribute| attribute.name);
+    let own = name(line)?;
+    let last =
+        later.iter().rfind(|other| name(other) == Some(own)).filter(|last| last.value != line.value)?;
+    Some(format!("{} has no effect: {} sets it again", line.value, last.place))
 }
 
 /// What a list is if its line is left out. The default of most lists admits more than the line would.
@@ -131,5 +140,19 @@ pub(super) fn set(kind: &Kind, table: &mut Table, line: &Line) -> Result<Caveat,
         // Later Grid Engines have more attributes.
         Err(why) if [NONE, "INFINITY"].contains(&line.value.as_str()) => Ok(Some(why)),
         Err(why) => Err(why),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_line_that_a_later_one_replaces_is_named() {
+        let line =
+            |name: &str, value: &str| Line { place: "line 9".into(), name: name.into(), value: value.into() };
+        let caveat = |later| replaced(&kinds::QUEUE, &line("h_rt", "60"), &[later]);
+        assert_eq!(caveat(line("h_rt", "90")).as_deref(), Some("60 has no effect: line 9 sets it again"));
+        assert_eq!([caveat(line("h_rt", "60")), caveat(line("s_rt", "90"))], [None, None]);
     }
 }

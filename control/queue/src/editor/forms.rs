@@ -220,11 +220,12 @@ pub fn set(table: &mut Table, attribute: &Attribute, text: &str) -> Result<Cavea
     if given.all.is_empty() {
         return Err("it has no value for the other hosts".into());
     }
+    let mut caveats = vec![repetition(attribute.form, &given)];
     if attribute.form == Form::Slots {
-        return set_slots(table, &given).map(|()| None);
+        return set_slots(table, &given).map(|()| joined(caveats));
     }
-    let mut caveat =
-        set_one(table, attribute, Some(given.all.as_str()).filter(|text| *text != attribute.default), false)?;
+    let for_all = Some(given.all.as_str()).filter(|text| *text != attribute.default);
+    caveats.push(set_one(table, attribute, for_all, false)?);
     if attribute.is_per_host {
         let mut tables = per_host::tables(table);
         let is_new = |hosts: &&String| tables.iter().all(|(known, _)| known != *hosts);
@@ -238,11 +239,11 @@ pub fn set(table: &mut Table, attribute: &Attribute, text: &str) -> Result<Cavea
         tables.extend(new);
         for (hosts, own) in &mut tables {
             let text = given.hosts.iter().rfind(|(known, _)| known == hosts).map(|(_, text)| text.as_str());
-            caveat = caveat.or(set_one(own, attribute, text, true)?);
+            caveats.push(set_one(own, attribute, text, true)?);
         }
         per_host::put_tables(table, tables);
     }
-    Ok(caveat)
+    Ok(joined(caveats))
 }
 
 /// Sets the keys in one table, or removes them for `None`. The table for some hosts also needs keys for empty values.
@@ -298,18 +299,13 @@ fn set_one(
         }
         Form::Values | Form::HostValues => {
             let mut values = split_pairs(given)?;
-            let mut take = |names: &[&str]| {
-                let is_it =
-                    |name: &str| builtin_called(name).is_some_and(|known| names.contains(&known.name));
-                values.extract_if(.., |(name, _)| is_it(name)).last().map(|(_, value)| value)
-            };
-            // Every host can be used exclusively.
-            take(&["excl"]);
+            let caveats = [take_exclusive(&mut values), keep_least_memory(&mut values)?];
             if attribute.form == Form::HostValues {
-                put(table, "slots", take(&["slots"]));
-                put(table, "memory", take(&RESERVE_MEMORY));
+                put(table, "slots", take(&mut values, &["slots"]));
+                put(table, "memory", take(&mut values, &RESERVE_MEMORY));
             }
-            table_of(values)
+            put(table, attribute.key, table_of(values));
+            return Ok(joined(caveats));
         }
         _ if text.is_none() => None,
         Form::List => Some(Array::from_iter(list(given)).into()),
@@ -321,6 +317,59 @@ fn set_one(
     };
     put(table, attribute.key, value);
     Ok(None)
+}
+
+/// Several caveats as one.
+fn joined(caveats: impl IntoIterator<Item = Caveat>) -> Caveat {
+    caveats.into_iter().flatten().reduce(|first, next| format!("{first}; {next}"))
+}
+
+/// Whether a name is that of one of these built-in resources, or an alias of it.
+fn is_among(name: &str, builtins: &[&str]) -> bool {
+    builtin_called(name).is_some_and(|known| builtins.contains(&known.name))
+}
+
+/// Removes the values of some built-in resources, and returns the last.
+fn take(values: &mut Vec<(String, Value)>, builtins: &[&str]) -> Option<Value> {
+    values.extract_if(.., |(name, _)| is_among(name, builtins)).last().map(|(_, value)| value)
+}
+
+fn take_exclusive(values: &mut Vec<(String, Value)>) -> Caveat {
+    let value = plain(&take(values, &["excl"])?);
+    let is_allowed = Kind::Bool.parse(&value).is_ok_and(|flag| flag.to_string() == "TRUE");
+    (!is_allowed).then(|| format!("exclusive={value} has no effect: a job can have any host to itself"))
+}
+
+/// All names of memory draw on one amount, so the least of their values is the one that no job may exceed.
+fn keep_least_memory(values: &mut Vec<(String, Value)>) -> Result<Caveat, String> {
+    let mut sizes = Vec::new();
+    for (name, value) in values.iter().filter(|(name, _)| is_among(name, &RESERVE_MEMORY)) {
+        let size = Kind::Memory.parse(&plain(value)).map_err(|form| format!("{name} takes {form}"))?;
+        sizes.push((size.amount().unwrap_or(u64::MAX), format!("{name}={}", plain(value))));
+    }
+    let Some((least, kept)) = sizes.iter().min() else { return Ok(None) };
+    let larger: Vec<&str> =
+        sizes.iter().filter(|(size, _)| size > least).map(|(_, entry)| entry.as_str()).collect();
+    values.retain(|(name, value)| !larger.contains(&format!("{name}={}", plain(value)).as_str()));
+    Ok((!larger.is_empty()).then(|| {
+        format!("{} has no effect: all names of memory draw on one amount, which is {kept}", larger.join(","))
+    }))
+}
+
+/// Names the first host, or name of a value, that a text has twice.
+fn repetition(form: Form, given: &PerHost) -> Caveat {
+    let first_repeated = |mut names: Vec<String>| {
+        names.sort_unstable();
+        names.windows(2).find(|pair| pair[0] == pair[1]).map(|pair| pair[0].clone())
+    };
+    let proper_name = |entry: &String| {
+        let name = entry.split('=').next().unwrap_or_default();
+        builtin_called(name).map_or(name, |known| known.name).to_owned()
+    };
+    let lists = given.hosts.iter().map(|(_, text)| text).chain([&given.all]).filter(|_| form.has_values());
+    let hosts: Vec<String> = given.hosts.iter().map(|(hosts, _)| hosts.clone()).collect();
+    let mut all = lists.map(|text| list(text).iter().map(proper_name).collect::<Vec<_>>()).chain([hosts]);
+    all.find_map(first_repeated).map(|name| format!("{name} is there twice, and one value has no effect"))
 }
 
 fn scalar(form: Form, text: &str) -> Result<Value, String> {
@@ -388,7 +437,48 @@ mod tests {
     use toml_edit::DocumentMut;
 
     use super::*;
-    use crate::editor::kinds::QUEUE;
+    use crate::editor::kinds::{self, HOST, QUEUE};
+
+    #[test]
+    fn a_value_that_is_dropped_is_named() {
+        for (kind, name, text, shown, dropped) in [
+            (&HOST, "complex_values", "h_vmem=8G,virtual_free=64G", "h_vmem=8G", "virtual_free=64G"),
+            (&HOST, "complex_values", "h_vmem=INFINITY,vf=9000M,mf=8G", "h_vmem=8G", "vf=9000M"),
+            (&QUEUE, "complex_values", "NONE,[n1=mf=2G,h_rss=1G]", "NONE,[n1=h_rss=1G]", "mf=2G"),
+            (&HOST, "complex_values", "slots=4,s=8", "slots=8", "slots is there twice"),
+            (&HOST, "complex_values", "exclusive=false,gpu=1", "gpu=1", "exclusive=FALSE"),
+            (&QUEUE, "seq_no", "0,[n1=1],[n1=2]", "0,[n1=2]", "n1 is there twice"),
+        ] {
+            let attribute = kind.attribute(name).unwrap();
+            let mut table = Table::new();
+            let caveat = set(&mut table, attribute, text).unwrap().unwrap();
+            assert!(caveat.contains(dropped), "{text}: {caveat}");
+            assert_eq!(show(&table, attribute), shown);
+        }
+        let values = HOST.attribute("complex_values").unwrap();
+        assert_eq!(set(&mut Table::new(), values, "h_vmem=1G,vf=1024M,exclusive=true"), Ok(None));
+    }
+
+    #[test]
+    fn every_attribute_is_stored_refused_or_warned_of() {
+        // Grid Engine reports or uses these in ways that no job can notice.
+        let unneeded = ["load_values", "processors", "delete_time", "job_is_first_task", "urgency_slots"];
+        for attribute in kinds::ALL.into_iter().chain([&kinds::GLOBAL]).flat_map(|kind| kind.attributes) {
+            let text = match attribute.form {
+                Form::Flag if attribute.default == "TRUE" => "FALSE",
+                Form::Flag => "TRUE",
+                Form::Moment => "2030-03-01 08:00",
+                Form::QueueType => "BATCH",
+                Form::Thresholds => "np_load_avg=7",
+                Form::Values | Form::HostValues => "gpu=7",
+                _ => "7",
+            };
+            let mut table = Table::new();
+            let outcome = set(&mut table, attribute, text);
+            let is_silent = outcome == Ok(None) && show(&table, attribute) == attribute.default;
+            assert!(!is_silent || unneeded.contains(&attribute.name), "{}", attribute.name);
+        }
+    }
 
     #[test]
     fn each_form_survives_the_file() {

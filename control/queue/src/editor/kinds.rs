@@ -253,6 +253,8 @@ const USER: Kind = Kind {
         own("max_jobs", Form::Number, NONE),
         own("max_running", Form::Number, NONE),
         own("max_slots", Form::Number, NONE),
+        own("qos", Form::List, NONE),
+        own("default_qos", Form::Text, NONE),
     ],
 };
 
@@ -287,6 +289,8 @@ const PROJECT: Kind = Kind {
         own("shares", Form::Number, "0"),
         renamed("acl", "user_lists", Form::List, NONE),
         renamed("xacl", "xuser_lists", Form::List, NONE),
+        own("qos", Form::List, NONE),
+        own("default_qos", Form::Text, NONE),
     ],
 };
 
@@ -334,7 +338,12 @@ const CHECKPOINT: Kind = Kind {
         refused("clean_command", NONE),
         renamed("ckpt_dir", "directory", Form::Text, NONE),
         same("signal", Form::Text, NONE),
-        unneeded("when", "sx"),
+        ignored(
+            "when",
+            "sx",
+            "*x*&!*m*",
+            "a job is moved when its host is needed, and the attribute interval sets periodic checkpoints",
+        ),
         own("interval", Form::Time, "00:00:00"),
         own("grace", Form::Time, "00:01:00"),
     ],
