@@ -16,8 +16,8 @@ thread_local! {
 pub(crate) fn warn(text: &str) {
     HELD.with_borrow_mut(|held| match held {
         Some(held) => held.push(text.to_owned()),
-        // A closed standard error is no reason to fail.
-        None => _ = writeln!(std::io::stderr(), "warning: {text}"),
+        // One write keeps the line whole beside those of other processes. A closed standard error is no reason to fail.
+        None => _ = std::io::stderr().write_all(format!("warning: {text}\n").as_bytes()),
     });
 }
 
