@@ -5,6 +5,7 @@ use std::os::unix::fs::OpenOptionsExt;
 
 use files::layout::Layout;
 use files::names::{HostNames, find_host};
+use files::sealed::MESSAGE_MAX;
 use files::{At, Error, Result, text_file};
 use plan::config::gates;
 use plan::config::hosts::{self, ALL_HOSTS};
@@ -22,6 +23,8 @@ pub struct Files {
     layout: Layout,
     texts: Texts,
     name: &'static str,
+    /// The files that were changed before [`Files::turn_to`], in that order. `texts` has their new texts.
+    changed: Vec<&'static str>,
     /// The hosts that have had an agent. They are read only with the file of hosts.
     agents: HostNames,
     /// The parsed file, which [`Files::commit`] writes.
@@ -58,7 +61,7 @@ impl Files {
             .parse()
             .map_err(|error: toml_edit::TomlError| text_file::refuse(&path, None, error.message()))?;
         let agents = if name == hosts::FILE { HostNames::of_agents(layout)? } else { HostNames::default() };
-        Ok(Files { layout: layout.clone(), texts, name, agents, document, _lock: None })
+        Ok(Files { layout: layout.clone(), texts, name, changed: Vec::new(), agents, document, _lock: None })
     }
 
     /// Reads a file in order to change it.
@@ -79,6 +82,17 @@ impl Files {
             _lock: Some(lock),
             ..Files::of_texts(layout, name, settings::read_texts_to_change(layout)?)?
         })
+    }
+
+    /// Goes on with another file under the same lock. The changes of all files are checked together.
+    pub fn turn_to(mut self, name: &'static str) -> Result<Files> {
+        let text = self.document.to_string();
+        if self.texts.get(self.name) != Some(&text) {
+            self.texts.insert(self.name.to_owned(), text);
+            self.changed.push(self.name);
+        }
+        let next = Files::of_texts(&self.layout, name, self.texts)?;
+        Ok(Files { changed: self.changed, _lock: self._lock, ..next })
     }
 
     /// The entries of a kind.
@@ -239,22 +253,29 @@ impl Files {
     pub fn check(&self) -> Result<Settings> {
         let mut texts = self.texts.clone();
         texts.insert(self.name.to_owned(), self.document.to_string());
+        if let Some((name, _)) = texts.iter().find(|(_, text)| text.len() as u64 > MESSAGE_MAX) {
+            return Err(text_file::refuse(&self.layout.config().join(name), None, "it is larger than 1 MiB"));
+        }
         let settings = Settings::parse(&texts, &self.layout.config())?;
         gates::check_settings(&self.layout, &settings, &texts).map(|()| settings)
     }
 
-    /// Writes the file if the configuration is valid with it.
-    pub fn commit(self) -> Result<()> {
-        let (text, dir) = (self.document.to_string(), self.layout.config());
+    /// Writes the files in the order of their changes, if the configuration is valid with all of them.
+    pub fn commit(mut self) -> Result<()> {
         self.check().map_err(|error| match error {
             Error::Config(why) => {
                 Error::Refused(format!("nothing is changed, because the result would be invalid: {why}"))
             }
             other => other,
         })?;
-        // Every user's `qsub` reads a new file, whatever this user's umask is.
-        files::access::replace(&dir.join(self.name), text.as_bytes(), 0o644)?;
-        files::saved::mark(&dir.join(self.name), text.as_bytes());
+        self.texts.insert(self.name.to_owned(), self.document.to_string());
+        self.changed.push(self.name);
+        for (name, text) in self.changed.iter().filter_map(|name| self.texts.get_key_value(*name)) {
+            let path = self.layout.config().join(name);
+            // Every user's `qsub` reads a new file, whatever this user's umask is.
+            files::access::replace(&path, text.as_bytes(), 0o644)?;
+            files::saved::mark(&path, text.as_bytes());
+        }
         Ok(())
     }
 }
@@ -293,6 +314,27 @@ mod tests {
 
     use super::*;
     use crate::testing::cluster;
+
+    #[test]
+    fn several_files_are_written_together_or_not_at_all() {
+        let (_dir, layout) = cluster();
+        let change = |group: &str, comment: &str| {
+            let mut files = Files::lock(&layout, hosts::FILE).unwrap();
+            files.put(&kinds::HOST_GROUP, "@new", Some(blank("@new")));
+            files.document.set_trailing(format!("#{comment}\n"));
+            let mut files = files.turn_to(kinds::QUEUE.file).unwrap();
+            let mut queue = blank("new.q");
+            queue["hosts"] = toml_edit::value(Array::from_iter([group]));
+            files.put(&kinds::QUEUE, "new.q", Some(queue));
+            files.commit().map_err(|error| error.to_string())
+        };
+        let before = settings::read_texts(&layout).unwrap();
+        assert!(change("@other", "").unwrap_err().contains("no host group @other"));
+        assert!(change("@new", &"x".repeat(1 << 20)).unwrap_err().contains("larger than 1 MiB"));
+        assert_eq!(settings::read_texts(&layout).unwrap(), before);
+        change("@new", "").unwrap();
+        assert_eq!(InForce::load(&layout).unwrap().settings.queue_index("new.q"), Some(1));
+    }
 
     #[test]
     fn a_changed_file_keeps_its_mode() {
