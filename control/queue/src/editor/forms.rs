@@ -261,13 +261,16 @@ fn set_one(
         Form::Limit => {
             let mut limits = split_pairs(&pairs(table.get("limits")).join(","))?;
             limits.retain(|(name, _)| name != attribute.key);
-            let most = Some(given).filter(|most| !most.is_empty() && !most.eq_ignore_ascii_case("INFINITY"));
+            let most =
+                Some(given).filter(|most| !most.is_empty() && !most.eq_ignore_ascii_case(attribute.default));
+            let lifts = is_explicit && most.is_none();
             limits.extend(
-                most.or(is_explicit.then_some("INFINITY"))
-                    .map(|most| (attribute.key.to_owned(), typed(most))),
+                most.or(lifts.then_some("INFINITY")).map(|most| (attribute.key.to_owned(), typed(most))),
             );
             put(table, "limits", inline(limits));
-            return Ok(None);
+            return Ok(
+                (lifts && attribute.default == NONE).then(|| "NONE for some hosts means INFINITY".into())
+            );
         }
         Form::Thresholds => {
             let mut bounds = split_pairs(given)?;
@@ -457,6 +460,17 @@ mod tests {
         }
         let values = HOST.attribute("complex_values").unwrap();
         assert_eq!(set(&mut Table::new(), values, "h_vmem=1G,vf=1024M,exclusive=true"), Ok(None));
+    }
+
+    #[test]
+    fn a_stack_is_shown_as_unlimited_only_if_jobs_get_that() {
+        let stack = QUEUE.attribute("s_stack").unwrap();
+        let mut table = Table::new();
+        assert_eq!(show(&table, stack), NONE);
+        for (text, is_stored) in [(NONE, false), ("INFINITY", true), (NONE, false)] {
+            assert_eq!(set(&mut table, stack, text), Ok(None));
+            assert_eq!((show(&table, stack).as_str(), table.contains_key("limits")), (text, is_stored));
+        }
     }
 
     #[test]

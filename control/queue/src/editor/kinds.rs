@@ -47,8 +47,13 @@ const fn limit(name: &'static str) -> Attribute {
     per_host(same(name, Form::Limit, "INFINITY"))
 }
 
-const fn own_limit(name: &'static str) -> Attribute {
-    Attribute { is_own: true, ..limit(name) }
+/// A limit for which a job has the finite value of its host, unless the queue has one.
+const fn host_limit(name: &'static str) -> Attribute {
+    Attribute { default: NONE, ..limit(name) }
+}
+
+const fn own_limit(limit: Attribute) -> Attribute {
+    Attribute { is_own: true, ..limit }
 }
 
 /// One that is refused unless it has this value.
@@ -126,22 +131,22 @@ pub const QUEUE: Kind = Kind {
         limit("h_fsize"),
         limit("s_data"),
         limit("h_data"),
-        limit("s_stack"),
+        host_limit("s_stack"),
         limit("h_stack"),
-        limit("s_core"),
+        host_limit("s_core"),
         limit("h_core"),
         limit("s_rss"),
         limit("h_rss"),
         limit("s_vmem"),
         limit("h_vmem"),
-        own_limit("s_memorylocked"),
-        own_limit("h_memorylocked"),
-        own_limit("s_descriptors"),
-        own_limit("h_descriptors"),
-        own_limit("s_maxproc"),
-        own_limit("h_maxproc"),
-        own_limit("s_locks"),
-        own_limit("h_locks"),
+        own_limit(limit("s_memorylocked")),
+        own_limit(limit("h_memorylocked")),
+        own_limit(host_limit("s_descriptors")),
+        own_limit(host_limit("h_descriptors")),
+        own_limit(host_limit("s_maxproc")),
+        own_limit(host_limit("h_maxproc")),
+        own_limit(limit("s_locks")),
+        own_limit(limit("h_locks")),
     ],
 };
 
