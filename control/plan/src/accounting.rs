@@ -79,7 +79,8 @@ pub fn deletion_line(
 ) -> Option<String> {
     let (new, dropped) = (&job.new, job.new.slurm.as_ref().map(|_| job.dropped_by_deletion(tasks, force))?);
     let places = dropped.iter().filter_map(|task| new.tasks().index(*task)).collect();
-    let (details, exit) = (Details::of_deletion(new, places, uid), Exit { ended_ms, ..Exit::default() });
+    let (details, exit) =
+        (Details::of_deletion(settings, new, places, uid), Exit { ended_ms, ..Exit::default() });
     Some(fields(settings, new, *dropped.first()?, None, &exit, details))
 }
 

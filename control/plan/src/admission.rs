@@ -5,9 +5,11 @@
 use files::{names, pattern};
 
 use crate::config::queues::{ParallelEnvironment, QueueConfig};
+use crate::config::reservations::Booking;
 use crate::config::resources::Value;
 use crate::config::settings::{Member, Settings};
-use crate::record::NewJob;
+use crate::queue::Queue;
+use crate::record::{Job, NewJob};
 use crate::request::Request;
 
 /// Why a job is refused.
@@ -41,6 +43,16 @@ pub enum Subject {
         /// How the job asked for it.
         asked_as: AskedAs,
     },
+    /// A QOS that does not exist, or that the owner may not use.
+    Qos(String),
+    /// A limit of a QOS, by Slurm's word for it, such as `QOSMaxWallDurationPerJobLimit`.
+    QosLimit(&'static str),
+    /// A reservation that does not exist.
+    UnknownReservation(String),
+    /// A reservation that the owner may not use.
+    ClosedReservation(String),
+    /// A reservation that is over.
+    EndedReservation(String),
     /// Any other option or name.
     Other(String),
 }
@@ -63,15 +75,25 @@ impl Subject {
     pub fn word(&self) -> Option<&str> {
         match self {
             Subject::Dependency => Some("--dependency"),
-            Subject::Priority => None,
+            Subject::Priority | Subject::QosLimit(_) => None,
             Subject::UnknownHost => Some("hostname"),
             Subject::UnknownQueue(name)
             | Subject::ClosedQueue(name)
             | Subject::Project(name)
+            | Subject::Qos(name)
+            | Subject::UnknownReservation(name)
+            | Subject::ClosedReservation(name)
+            | Subject::EndedReservation(name)
             | Subject::Resource { name, .. }
             | Subject::Other(name) => Some(name),
         }
     }
+}
+
+/// A warning about a part of a request that has no effect with these settings.
+pub fn unheeded(settings: &Settings, request: &Request) -> Option<&'static str> {
+    (request.is_particular_about_cpus() && !settings.policy.bind_cores)
+        .then_some("the job is not bound to cores, because bind_cores is off in scheduler.toml")
 }
 
 fn reject<T>(subject: Subject, text: String) -> Result<T, Rejection> {
@@ -207,6 +229,40 @@ pub fn admit(
         Some(reasons) if !reasons.is_empty() => reject(
             Subject::ClosedQueue(request.queues.first().cloned().unwrap_or_default()),
             format!("job rejected: {user} has no access to the queue {}", reasons.join(", nor to ")),
+        ),
+        _ => Ok(()),
+    }
+}
+
+/// Refuses a job that would take its user above `max_submit_per_user` of its QOS. `queue` need only have that user's jobs.
+///
+/// # Errors
+/// The limit.
+pub fn check_submit_limit(settings: &Settings, queue: &Queue, new: &NewJob) -> Result<(), Rejection> {
+    let qos = settings.qos_of(new);
+    let Some(most) = qos.max_submit_per_user else { return Ok(()) };
+    let counts = |job: &&Job| {
+        job.new.uid == new.uid && job.new.id != new.id && settings.qos_name(&job.new) == qos.name
+    };
+    let tasks: u64 = queue.jobs.values().filter(counts).map(|job| job.new.tasks().count() - job.over).sum();
+    if tasks + new.task_count() <= most.into() {
+        return Ok(());
+    }
+    reject(
+        Subject::QosLimit("QOSMaxSubmitJobPerUserLimit"),
+        format!("job rejected: a user may have {most} jobs and tasks in the QOS \"{}\"", qos.name),
+    )
+}
+
+/// Refuses a job that asks for a reservation which is over. [`admit`] does not know the time.
+///
+/// # Errors
+/// The end of the reservation.
+pub fn check_reservation_time(settings: &Settings, request: &Request, now_ms: i64) -> Result<(), Rejection> {
+    match settings.reservation_name(request).and_then(|name| settings.booking(name)) {
+        Some(Booking { name, end, .. }) if end.ms <= now_ms => reject(
+            Subject::EndedReservation(name.clone()),
+            format!("job rejected: the reservation \"{name}\" has ended at {}", end.text),
         ),
         _ => Ok(()),
     }

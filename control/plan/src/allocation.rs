@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::config::qos::NORMAL;
+use crate::config::resources::Resource;
 use crate::request::is_default;
 
 /// The name under which [`Share::consumed`] counts reserved memory. No resource can have it.
@@ -25,6 +27,29 @@ pub struct Share {
     /// The numbers of its units, for consumables that have a variable.
     #[serde(skip_serializing_if = "is_default")]
     pub devices: BTreeMap<String, Vec<u32>>,
+    /// The CPUs that the run is bound to, in ascending order. Empty if it is not bound.
+    #[serde(skip_serializing_if = "is_default")]
+    pub cpus: Vec<u32>,
+    /// For `-binding pe`: their cores as `SOCKET,CORE:SOCKET,CORE`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub cores: String,
+}
+
+impl Share {
+    /// The number of its GPUs.
+    pub fn gpu_count(&self) -> u64 {
+        self.consumed.get(Resource::GPU).copied().unwrap_or(0)
+    }
+
+    /// The numbers of its GPUs on the host.
+    pub fn gpus(&self) -> &[u32] {
+        self.devices.get(Resource::GPU).map_or(&[], Vec::as_slice)
+    }
+
+    /// The memory that is reserved for it.
+    pub fn memory_bytes(&self) -> u64 {
+        self.consumed.get(MEMORY).copied().unwrap_or(0)
+    }
 }
 
 /// What the planner has granted. Later changes of the job or the settings leave it as it is.
@@ -47,9 +72,20 @@ pub struct Allocation {
     /// It can save its state, so it is moved instead of being suspended.
     #[serde(skip_serializing_if = "is_default")]
     pub movable: bool,
+    /// Its QOS, unless that is `normal`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub qos: Option<String>,
+    /// The reservation in which it runs.
+    #[serde(skip_serializing_if = "is_default")]
+    pub reservation: Option<String>,
 }
 
 impl Allocation {
+    /// The name of its QOS.
+    pub fn qos_name(&self) -> &str {
+        self.qos.as_deref().unwrap_or(NORMAL)
+    }
+
     /// The slots on all hosts together.
     pub fn slots(&self) -> u32 {
         self.shares.iter().map(|share| share.slots).sum()

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use files::names::plain_name;
 use serde::{Deserialize, Serialize};
 
-use crate::allocation::{Delivery, Switch};
+use crate::allocation::Switch;
 use crate::config::queues::QueueConfig;
 use crate::config::settings::Settings;
 use crate::ids::{JobId, RunKey};
@@ -206,7 +206,7 @@ impl Queue {
                     is_free || actor.is_operator,
                     Refusal::Invalid(format!("job {} is suspended", job.new.id)),
                 )?;
-                Ok(Record::Signalled { keys: amendable(job, tasks.as_ref())?, signal: *signal })
+                Ok(Record::Signalled { keys: runs(job, tasks.as_ref(), |_| true)?, signal: *signal })
             }
             Command::LimitTime { job, tasks, limit_s } => {
                 let job = self.job_of(actor, *job)?;
@@ -219,7 +219,7 @@ impl Queue {
                 )?;
                 let too_long = format!("a time limit may have {} s", u32::MAX);
                 require(*limit_s <= u32::MAX.into(), Refusal::Invalid(too_long))?;
-                Ok(Record::TimeLimited { keys: amendable(job, tasks.as_ref())?, limit_s: *limit_s })
+                Ok(Record::TimeLimited { keys: runs(job, tasks.as_ref(), |_| true)?, limit_s: *limit_s })
             }
             Command::Alter(wanted) => self.alter(actor, wanted).map(Record::Altered),
             Command::Switch { queue, host, switch } => {
@@ -313,13 +313,6 @@ fn has_task_to_delete(job: &Job, tasks: Option<&Ranges>, force: bool) -> bool {
         .chain(job.errors.keys().copied())
         .any(|task| is_meant(task, tasks))
         || job.all_runs_among(tasks).any(|(_, run)| force || !run.deleting)
-}
-
-/// The runs that get an amendment. Only a mailbox can carry one.
-fn amendable(job: &Job, tasks: Option<&Ranges>) -> Result<Vec<RunKey>, Refusal> {
-    let too_old = format!("job {} has started before the upgrade was finalized", job.new.id);
-    let has_mailbox = job.runs_among(tasks).all(|(_, run)| run.delivery != Delivery::Assigned);
-    require(has_mailbox, Refusal::Invalid(too_old)).and_then(|()| runs(job, tasks, |_| true))
 }
 
 /// The runs that a command changes. There is at least one.

@@ -63,6 +63,17 @@ fn judge(new: &NewJob, run: &Run, exit: &mut Exit) -> Verdict {
         return Verdict::Requeued;
     }
     let is_slurm = new.slurm.is_some();
+    // A Slurm job is told of its preemption, and may then save its state and exit. Another job that exits has finished.
+    let was_stopped = matches!(exit.failed, failed::MIGRATING | failed::RESCHEDULE);
+    if let Some(by) = run.preempted_by.filter(|_| was_stopped || is_slurm && exit.failed != failed::LIMIT) {
+        exit.reason = format!("{}{by}", Exit::PREEMPTED);
+        if !run.allocation.rerun {
+            exit.failed = if exit.exit_status > 128 { failed::SIGNALLED } else { 0 };
+            return Verdict::Deleted;
+        }
+        exit.failed = if was_stopped { exit.failed } else { failed::RESCHEDULE };
+        return Verdict::Requeued;
+    }
     // A job that requeues itself may exit before the order reaches its host.
     if is_slurm && run.evicting {
         exit.failed = failed::RESCHEDULE;
@@ -72,6 +83,7 @@ fn judge(new: &NewJob, run: &Run, exit: &mut Exit) -> Verdict {
         (failed::PROLOG | failed::MIGRATING | failed::RESCHEDULE, _) => Verdict::Requeued,
         // Slurm has no error state, and no exit status with a meaning.
         _ if is_slurm => Verdict::Done,
+        (0, _) if new.has_dialect => Verdict::Done,
         // The status of an interactive command belongs to the user's shell.
         (0, 99) if !new.request.interactive => {
             exit.failed = failed::RESCHEDULE;

@@ -17,9 +17,13 @@ pub mod admission;
 pub mod allocation;
 mod command;
 pub mod config;
+pub mod constraint;
 pub mod dependency;
 pub mod elastic;
 mod ending;
+mod entitlement;
+mod format_4;
+pub mod hardware;
 pub mod ids;
 mod lane;
 mod offers;
@@ -29,7 +33,10 @@ mod ranges;
 mod readiness;
 pub mod record;
 pub mod request;
+mod shape;
 pub mod slurm;
+pub mod steps;
+pub mod task_numbers;
 
 #[cfg(test)]
 mod invariants;

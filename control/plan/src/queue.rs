@@ -6,6 +6,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use crate::allocation::{Allocation, Delivery, History, Order, QueueSwitches};
 use crate::config::FINISHED_MAX;
+use crate::config::resources::QOS;
 use crate::ids::{JobId, RunKey, TaskId};
 use crate::ranges::Ranges;
 use crate::record::{BAD_ENDS_MAX, Exit, Finished, Job, NewJob, Phase, Record, Run, TaskEnd, Verdict};
@@ -30,8 +31,22 @@ pub enum Effect {
     Drop(JobId),
 }
 
-/// A user and a project. Their jobs get the same tickets.
-pub type Holder = (u32, Option<String>);
+/// A user, a project and a QOS. Their jobs get the same tickets, and have the same part of their priority from the QOS.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Holder {
+    uid: u32,
+    project: Option<String>,
+    qos: Option<String>,
+}
+
+impl Holder {
+    fn of(new: &NewJob) -> Holder {
+        let request = &new.request;
+        let qos = request.qos.as_deref().or_else(|| request.text(QOS));
+        Holder { uid: new.uid, project: request.project.clone(), qos: qos.map(str::to_owned) }
+    }
+}
+
 /// A job's place among those of its holder.
 pub type Turn = (Reverse<i32>, JobId);
 
@@ -50,6 +65,8 @@ pub struct Queue {
     pub switches: BTreeMap<String, QueueSwitches>,
     /// The past usage of users and projects.
     pub history: History,
+    /// Where the search for the [task numbers](Queue::numbered) of the next array begins; 0 before the first.
+    pub next_task_number: u64,
     index: Index,
 }
 
@@ -69,6 +86,8 @@ struct Index {
     awaited: BTreeSet<(JobId, JobId)>,
     /// The jobs whose tasks are deleted if their conditions can never be met.
     cancelling: BTreeSet<JobId>,
+    /// The arrays by the numbers of their first tasks.
+    numbered: BTreeMap<u64, JobId>,
 }
 
 fn name_key(new: &NewJob) -> u64 {
@@ -83,12 +102,16 @@ impl Index {
         self.named.insert((name_key(new), new.id));
         self.awaited.extend(new.waits.conditions.unsettled().map(|other| (other, new.id)));
         self.cancelling.extend(new.waits.conditions.cancels.then_some(new.id));
+        self.numbered.extend(new.first_task_number.map(|first| (first, new.id)));
     }
 
     fn unregister(&mut self, new: &NewJob) {
         self.named.remove(&(name_key(new), new.id));
         new.waits.conditions.unsettled().for_each(|other| _ = self.awaited.remove(&(other, new.id)));
         self.cancelling.remove(&new.id);
+        if let Some(first) = new.first_task_number {
+            self.numbered.remove(&first);
+        }
     }
 
     fn add(&mut self, job: &Job) {
@@ -100,10 +123,10 @@ impl Index {
         if new.is_held() || job.waiting.is_empty() {
             return;
         }
-        if job.reserved {
+        if job.reserved || job.preemptions > 0 {
             self.reserved.insert(new.id);
         } else {
-            let turns = self.pending.entry((new.uid, new.request.project.clone())).or_default();
+            let turns = self.pending.entry(Holder::of(new)).or_default();
             turns.insert((Reverse(new.priority), new.id));
         }
     }
@@ -115,7 +138,7 @@ impl Index {
             Some(count) if *count > 1 => *count -= 1,
             _ => _ = self.counts.remove(&new.uid),
         }
-        let holder = (new.uid, new.request.project.clone());
+        let holder = Holder::of(new);
         if let Some(turns) = self.pending.get_mut(&holder) {
             turns.remove(&(Reverse(new.priority), new.id));
             if turns.is_empty() {
@@ -168,6 +191,7 @@ impl Job {
             bad_ends,
             more_failed,
             reserved: false,
+            preemptions: 0,
         }
     }
 
@@ -278,9 +302,11 @@ impl Job {
             returns: self.returns.get(&key.task).copied().unwrap_or(0),
             deleted_by: None,
             amendments: Default::default(),
+            preempted_by: None,
         };
         self.runs.insert(key.task, run);
         self.reserved = false;
+        self.preemptions = self.preemptions.saturating_sub(1);
         Ok(effects)
     }
 
@@ -341,10 +367,7 @@ impl Job {
             }
             self.errors.remove(&task);
             self.runs.remove(&task);
-            self.end_task(
-                task,
-                TaskEnd { exit_status: 0, failed: 0, verdict: Verdict::Deleted, limit: None },
-            );
+            self.end_task(task, TaskEnd::new(&Exit::default(), &Verdict::Deleted));
         }
         Ok(effects)
     }
@@ -403,7 +426,13 @@ impl Queue {
         &self.index.pending
     }
 
-    /// Those that have a reservation.
+    /// The last array in the queue whose task numbers begin at or below a number.
+    pub(crate) fn last_numbered(&self, number: u64) -> Option<&NewJob> {
+        let (_, id) = self.index.numbered.range(..=number).next_back()?;
+        self.jobs.get(id).map(|job| &job.new)
+    }
+
+    /// The jobs that have a waiting task and no hold, and that have a reservation or have preempted runs.
     pub(crate) fn reserved(&self) -> impl Iterator<Item = &Job> {
         self.index.reserved.iter().filter_map(|id| self.jobs.get(id))
     }
@@ -458,6 +487,7 @@ impl Queue {
         match record {
             Record::Submitted(new) => {
                 self.use_up(new.id)?;
+                self.next_task_number = new.task_numbers().map_or(self.next_task_number, |own| own.end());
                 self.restore(Job::new(self.settled(new)));
                 Ok(vec![Effect::Accept(new.id)])
             }
@@ -507,6 +537,20 @@ impl Queue {
                 self.edit_runs(&[*key], Some(Order::Suspend), |run| run.suspension = *cause)
             }
             Record::Evicted { keys } => self.edit_runs(keys, Some(Order::Evict), |run| run.evicting = true),
+            Record::Preempted { by, victims } => {
+                let mut effects =
+                    self.edit(*by, |job| job.preemptions = job.preemptions.saturating_add(1))?;
+                for victim in victims {
+                    effects.extend(self.edit_offers(&[victim.key], |run| {
+                        run.preempted_by = Some(*by);
+                        run.amendments.preemption_grace_s = Some(victim.grace_s);
+                    })?);
+                    effects.extend(
+                        self.edit_runs(&[victim.key], Some(Order::Evict), |run| run.evicting = true)?,
+                    );
+                }
+                Ok(effects)
+            }
             Record::Taken { keys, host } => {
                 self.edit_runs(keys, None, |run| {
                     run.delivery = Delivery::Offered;

@@ -69,6 +69,12 @@ pub struct NewJob {
     /// Set for a job of `sbatch`, `srun` or `salloc`, which then follows Slurm's rules.
     #[serde(default, skip_serializing_if = "is_default")]
     pub slurm: Option<Box<SlurmJob>>,
+    /// See [`NewJob::raw_id`]. Only the master sets it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub first_task_number: Option<u64>,
+    /// Its script has lines of Slurm or PBS, so its exit status has no meaning for the queue. Format 4 lacks it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_dialect: bool,
 }
 
 /// The most gaps in the list of an array's tasks.
@@ -222,6 +228,9 @@ const EXCEEDED: &str = "it exceeded its limit ";
 impl Exit {
     /// The reason for a run that the shutdown of its host has ended.
     pub const SHUT_DOWN: &str = "its host was shut down";
+
+    /// Begins the reason for a run that has made room for another job.
+    pub const PREEMPTED: &str = "it was preempted by job ";
 
     /// The reason for a run that a limit has ended. `amount` has its unit.
     pub fn exceeded(limit: &str, amount: &str) -> String {
@@ -404,6 +413,13 @@ pub enum Record {
         /// The runs.
         keys: Vec<RunKey>,
     },
+    /// Runs have to make room for one task of a job, which goes first until it starts. It needs cluster version 5.
+    Preempted {
+        /// The job.
+        by: JobId,
+        /// The runs, which are evicted.
+        victims: Vec<Victim>,
+    },
     /// The state of a queue has changed, on one host or on all.
     Switched {
         /// The cluster queue.
@@ -500,6 +516,15 @@ pub enum Record {
     },
 }
 
+/// A run that is preempted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Victim {
+    /// The run.
+    pub key: RunKey,
+    /// The grace time of its QOS.
+    pub grace_s: u64,
+}
+
 impl Record {
     /// Its accounting line, and the job that the line is about.
     pub fn ledger(&self) -> Option<(JobId, &Ledger)> {
@@ -572,6 +597,9 @@ pub struct Run {
     /// Its signals, and a new time limit.
     #[serde(default, skip_serializing_if = "is_default")]
     pub amendments: Amendments,
+    /// See [`Record::Preempted`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub preempted_by: Option<JobId>,
 }
 
 impl Run {
@@ -623,13 +651,23 @@ pub struct TaskEnd {
     /// The limit that has ended it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub limit: Option<String>,
+    /// It has made room for another job.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_preempted: bool,
 }
 
 impl TaskEnd {
     /// What is remembered of the end of a run.
     pub fn new(exit: &Exit, verdict: &Verdict) -> TaskEnd {
         let limit = exit.limit().map(str::to_owned);
-        TaskEnd { exit_status: exit.exit_status, failed: exit.failed, verdict: verdict.clone(), limit }
+        let is_preempted = exit.reason.starts_with(Exit::PREEMPTED);
+        TaskEnd {
+            exit_status: exit.exit_status,
+            failed: exit.failed,
+            verdict: verdict.clone(),
+            limit,
+            is_preempted,
+        }
     }
 }
 
@@ -637,6 +675,7 @@ impl State {
     /// Slurm's name for the end of a task. Only [`State::Completed`] is a success for a dependency.
     pub fn of_end(end: &TaskEnd) -> State {
         match (&end.verdict, &end.limit) {
+            _ if end.is_preempted => State::Preempted,
             (Verdict::Deleted, _) => State::Cancelled,
             _ if end.failed == failed::NO_STATUS => State::NodeFail,
             (Verdict::Requeued, _) => State::Requeued,
@@ -683,6 +722,9 @@ pub struct Job {
     /// See [`Record::Reserved`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub reserved: bool,
+    /// The waiting tasks for which runs were [preempted](Record::Preempted).
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub preemptions: u32,
 }
 
 /// How many bad ends of one job are remembered.

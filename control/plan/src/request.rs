@@ -5,10 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::config::mail::is_mail_address;
-use crate::config::resources::{IMAGE, Value};
+use crate::config::resources::{IMAGE, Resource, Value};
 use crate::config::{DEPENDENCIES_MAX, ENTRIES_MAX, ENTRY_MAX, SLOTS_MAX};
+use crate::constraint::Constraint;
 use crate::dependency::Conditions;
 use crate::ids::JobId;
+pub use crate::shape::{
+    Binding, BindingMode, CorePlace, CoreRequest, GpuRequest, HostCount, Strategy, is_gpu_kind,
+};
 
 /// For `skip_serializing_if`.
 pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -52,6 +56,27 @@ pub struct Request {
     /// It comes from `qrsh` or `qlogin`.
     #[serde(skip_serializing_if = "is_default")]
     pub interactive: bool,
+    /// Slurm's forms of a request for GPUs. `-l gpu` is in `hard`, and takes the same GPUs.
+    #[serde(skip_serializing_if = "is_default")]
+    pub gpus: Option<GpuRequest>,
+    /// `--constraint` with alternatives.
+    #[serde(skip_serializing_if = "is_default")]
+    pub any_of: Option<Constraint>,
+    /// `--tmp`: the least size of the filesystem of `TMPDIR`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub tmp_bytes: u64,
+    /// `--nodes`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub hosts: Option<HostCount>,
+    /// Sockets, cores and threads.
+    #[serde(skip_serializing_if = "is_default")]
+    pub cores: CoreRequest,
+    /// `--qos`. `-l qos` is in `hard`, and `Settings::qos_name` reads both.
+    #[serde(skip_serializing_if = "is_default")]
+    pub qos: Option<String>,
+    /// `--reservation`. `-l reservation` is in `hard`, and `Settings::reservation_name` reads both.
+    #[serde(skip_serializing_if = "is_default")]
+    pub reservation: Option<String>,
 }
 
 /// `-pe`.
@@ -111,12 +136,58 @@ impl Request {
         self.hard.get(name).and_then(Value::amount)
     }
 
-    /// The image, if the job runs in a VM.
-    pub fn image(&self) -> Option<&str> {
-        match self.hard.get(IMAGE) {
-            Some(Value::Text(name)) => Some(name),
+    /// The text of a hard request.
+    pub fn text(&self, name: &str) -> Option<&str> {
+        match self.hard.get(name) {
+            Some(Value::Text(text)) => Some(text),
             _ => None,
         }
+    }
+
+    /// The image, if the job runs in a VM.
+    pub fn image(&self) -> Option<&str> {
+        self.text(IMAGE)
+    }
+
+    /// The slots of one task.
+    pub fn cpus_per_task(&self) -> u32 {
+        self.parallel.as_ref().map_or(1, |pe| pe.multiple)
+    }
+
+    /// The fewest hosts that it can get.
+    pub fn least_hosts(&self) -> u32 {
+        let even = self.parallel.as_ref().and_then(|pe| pe.min.checked_div(pe.per_host?));
+        even.max(self.hosts.map(|hosts| hosts.min)).unwrap_or(1).max(1)
+    }
+
+    /// The fewest GPUs that each of its hosts gives.
+    pub fn least_gpus_per_host(&self) -> u64 {
+        let own = self.gpus.as_ref().map_or(0, |gpus| {
+            let sockets = u64::from(self.cores.sockets_per_host.unwrap_or(1));
+            let in_sockets = u64::from(gpus.per_socket.unwrap_or(0)) * sockets;
+            in_sockets.max(gpus.per_host.max(gpus.per_task).unwrap_or(1).into())
+        });
+        own.max(self.amount(Resource::GPU).unwrap_or(0))
+    }
+
+    /// The GPUs that follow from its fewest tasks, with `--gpus-per-task` or `--ntasks-per-gpu`.
+    pub(crate) fn gpus_of_tasks(&self) -> Option<u64> {
+        let gpus = self.gpus.as_ref()?;
+        let tasks = u64::from(self.slots().0.div_ceil(self.cpus_per_task().max(1)));
+        let shared = gpus.tasks_per_gpu.map(|each| tasks.div_ceil(each.max(1).into()));
+        gpus.per_task.map(|each| tasks * u64::from(each)).or(shared)
+    }
+
+    /// The fewest GPUs that it can get on all its hosts together.
+    pub fn least_gpus(&self) -> u64 {
+        let total = self.gpus.as_ref().and_then(|gpus| gpus.total).map(u64::from);
+        let on_hosts = self.least_gpus_per_host().saturating_mul(self.least_hosts().into());
+        on_hosts.max(total.max(self.gpus_of_tasks()).unwrap_or(0))
+    }
+
+    /// Whether only some of the free CPUs of a host will do.
+    pub fn is_particular_about_cpus(&self) -> bool {
+        self.cores.is_particular() || self.gpus.as_ref().is_some_and(|gpus| gpus.must_be_near)
     }
 
     /// Whether it asks for whole hosts.
@@ -160,6 +231,10 @@ impl Request {
                 list_fault("queues", self.queues.iter().chain(&self.soft_queues).chain(&self.master_queues))
             })
             .or_else(|| list_fault("names", names.chain(&self.project)))
+            .or_else(|| list_fault("names", self.qos.iter().chain(&self.reservation)))
+            .or_else(|| self.gpus.as_ref()?.fault())
+            .or_else(|| self.hosts?.fault())
+            .or_else(|| self.cores.fault())
     }
 }
 

@@ -3,17 +3,19 @@
 //! 1. Each task of an array has a number of its own, which is no job's number (`a_raw_id_names_one_task`).
 //! 2. Any text is a name for Slurm's commands, and Grid Engine's get a valid one (`any_name_has_a_valid_form`).
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
-use crate::config::ENTRY_MAX;
 use crate::config::resources::LIMIT_MEMORY;
+use crate::config::{ENTRIES_MAX, ENTRY_MAX};
 use crate::ids::{JobId, TaskId};
 use crate::request::{NAME_MAX, is_default, is_forbidden_in_name, name_fault};
 
-/// The name of every cluster.
-pub const CLUSTER: &str = "brickyard";
-/// The only quality of service.
-pub const QOS: &str = "normal";
+/// The name of a cluster without `cluster_name`. `Settings::cluster_name` gives the real one.
+pub const CLUSTER: &str = crate::config::policy::CLUSTER_NAME;
+/// The quality of service that every cluster has. `Settings::qos_name` gives that of a job.
+pub const QOS: &str = crate::config::qos::NORMAL;
 /// The account string of a job that has named none.
 pub const NO_ACCOUNT: &str = "sge";
 /// How long `squeue` and `scontrol` show a task after its end.
@@ -26,15 +28,23 @@ pub const TASK_NUMBER_MAX: u64 = 99_999;
 pub const PATH_MAX: usize = 4_096;
 /// Job numbers stay below this, and the numbers of array tasks begin here.
 const FIRST_TASK_ID: u64 = 100_000_000_000;
+/// The short numbers of tasks.
+pub const TASK_NUMBERS: std::ops::Range<u64> = 1 << 30..1 << 31;
 /// The signals of a run that the queue remembers until its hosts have read them.
 const SIGNALS_MAX: usize = 16;
 
-/// The number that Slurm's commands and `SLURM_JOB_ID` have for a job, or for a task of an array.
+/// The number of a job, or the number of twelve digits that every task of an array has. Most tasks also have a
+/// [shorter one](crate::NewJob::raw_id), which Slurm's commands and `SLURM_JOB_ID` then show.
 pub fn raw_id(job: JobId, task: Option<TaskId>) -> u64 {
     // Only an array of `qsub` can have larger task numbers.
     let task = task.filter(|task| task.0 <= TASK_NUMBER_MAX);
     let own = |task: TaskId| job.0.checked_mul(TASK_NUMBER_MAX + 1)?.checked_add(FIRST_TASK_ID + task.0);
     task.and_then(own).unwrap_or(job.0)
+}
+
+/// Whether a number is among the [short ones](crate::NewJob::raw_id) of tasks.
+pub fn is_task_number(id: u64) -> bool {
+    TASK_NUMBERS.contains(&id)
 }
 
 /// The reverse of [`raw_id`].
@@ -118,6 +128,12 @@ pub struct SlurmJob {
     /// `--mail-type=ARRAY_TASKS`. Without it, mail is about an array as a whole.
     #[serde(skip_serializing_if = "is_default")]
     pub mails_each_task: bool,
+    /// Further options by their long names, such as `gpus-per-task` with `a100:1`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub options: BTreeMap<String, String>,
+    /// The command line that has submitted it, of at most [`PATH_MAX`] bytes.
+    #[serde(skip_serializing_if = "is_default")]
+    pub submit_line: String,
 }
 
 impl SlurmJob {
@@ -143,9 +159,14 @@ impl SlurmJob {
             ("--licenses", &self.licenses, ENTRY_MAX),
             ("--nodelist", &self.nodelist, ENTRY_MAX),
             ("--exclude", &self.exclude, ENTRY_MAX),
+            ("the command line", &self.submit_line, PATH_MAX),
         ];
-        let (what, _, most) =
-            texts.into_iter().find(|(_, text, most)| text.len() > *most || text.contains('\0'))?;
+        if self.options.len() > ENTRIES_MAX {
+            return Some(format!("a job may have {ENTRIES_MAX} options"));
+        }
+        let options = self.options.iter().flat_map(|(name, value)| [name, value]);
+        let mut texts = texts.into_iter().chain(options.map(|text| ("an option", text, ENTRY_MAX)));
+        let (what, _, most) = texts.find(|(_, text, most)| text.len() > *most || text.contains('\0'))?;
         Some(format!("{what} may have {most} bytes, and no NUL"))
     }
 }
@@ -169,6 +190,8 @@ pub enum State {
     NodeFail,
     /// The run was ended so that the task runs again.
     Requeued,
+    /// The run was ended for a job of another QOS. The task runs again if it may be requeued.
+    Preempted,
 }
 
 impl State {
@@ -191,6 +214,7 @@ impl State {
             State::OutOfMemory => "OUT_OF_MEMORY",
             State::NodeFail => "NODE_FAIL",
             State::Requeued => "REQUEUED",
+            State::Preempted => "PREEMPTED",
         }
     }
 
@@ -204,6 +228,7 @@ impl State {
             State::OutOfMemory => "OOM",
             State::NodeFail => "NF",
             State::Requeued => "RQ",
+            State::Preempted => "PR",
         }
     }
 }
@@ -267,6 +292,9 @@ pub struct Amendments {
     /// Replaces its `h_rt`; 0 means no limit.
     #[serde(skip_serializing_if = "is_default")]
     pub time_limit_s: Option<u64>,
+    /// Set with the eviction of a preempted run: the time between its warning and its end.
+    #[serde(skip_serializing_if = "is_default")]
+    pub preemption_grace_s: Option<u64>,
 }
 
 #[cfg(test)]

@@ -1,16 +1,17 @@
 //! The part of an assignment that comes from the allocation and the settings. With it a shepherd needs neither.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use nix::sys::signal::Signal;
-use plan::allocation::MEMORY;
 use plan::config::machines::Hypervisor;
 use plan::config::queues::QueueConfig;
-use plan::config::resources::{BUILTINS, LIMIT_MEMORY, Value, replaces_login_limit};
+use plan::config::resources::{BUILTINS, INFINITY, LIMIT_MEMORY, Value, replaces_login_limit};
 use plan::config::settings::Settings;
 use plan::config::size::Size;
-use plan::request::{Overrides, is_default};
-use plan::{Allocation, NewJob, Request};
+use plan::hardware::{Gpu, Hardware, Topology, known_gpus};
+use plan::planner::duration_s;
+use plan::request::{BindingMode, Overrides, is_default};
+use plan::{Allocation, NewJob, Request, Share};
 use serde::{Deserialize, Serialize};
 
 use crate::submission::Spec;
@@ -66,6 +67,57 @@ pub struct Grant {
     /// The changes by `qalter` to how it is started.
     #[serde(skip_serializing_if = "is_default")]
     pub overrides: Option<Box<Overrides>>,
+    /// The CPUs of this host that it is bound to, in ascending order. Empty if it is not bound.
+    #[serde(skip_serializing_if = "is_default")]
+    pub cpus: Vec<u32>,
+    /// For a bound job of Slurm or PBS: all CPUs of this host.
+    #[serde(skip_serializing_if = "is_default")]
+    pub topology: Topology,
+    /// Set if `-binding` has chosen its CPUs.
+    #[serde(skip_serializing_if = "is_default")]
+    pub binding: Option<GrantedBinding>,
+    /// Its GPUs on this host, by their numbers.
+    #[serde(skip_serializing_if = "is_default")]
+    pub gpus: Vec<GrantedGpu>,
+    /// With `confine_gpus`: the files of the host's other GPUs, except those that one of its own shares.
+    #[serde(skip_serializing_if = "is_default")]
+    pub denied_devices: Vec<String>,
+    /// For a job of Slurm or PBS: the number of its GPUs on each of `hosts`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub gpus_on_hosts: Vec<u32>,
+    /// For such a job: the limit of its memory on each of `hosts`, in bytes; 0 means none.
+    #[serde(skip_serializing_if = "is_default")]
+    pub memory_on_hosts: Vec<u64>,
+    /// Its QOS. Empty from a master of release 0.3.0.
+    #[serde(skip_serializing_if = "is_default")]
+    pub qos: String,
+    /// The reservation in which it runs.
+    #[serde(skip_serializing_if = "is_default")]
+    pub reservation: Option<String>,
+    /// The name of the cluster. Empty from a master of release 0.3.0.
+    #[serde(skip_serializing_if = "is_default")]
+    pub cluster_name: String,
+    /// `SLURM_JOB_ID` of a task of an array, from [`NewJob::task_numbers`]. [`Grant::new`] does not know the task.
+    #[serde(skip_serializing_if = "is_default")]
+    pub task_number: Option<u64>,
+}
+
+/// What `-binding` has given a run.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GrantedBinding {
+    /// The CPUs on this host, for `SGE_BINDING`.
+    pub cpus: Vec<u32>,
+    /// For `-binding pe`: the fourth column of `$PE_HOSTFILE`, in the order of [`Grant::hosts`].
+    pub cores_on_hosts: Vec<String>,
+}
+
+/// A GPU of a run.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GrantedGpu {
+    /// Its number on the host.
+    pub number: u32,
+    /// What is known about it.
+    pub gpu: Gpu,
 }
 
 /// The VM of a job with `-l image`.
@@ -106,6 +158,7 @@ impl Grant {
         new: &NewJob,
         allocation: &Allocation,
         host: &str,
+        hardware: &Hardware,
     ) -> Grant {
         let share = allocation.shares.iter().find(|share| share.host == host);
         let pe = allocation.parallel.as_ref().and_then(|name| settings.parallel_environments.get(name));
@@ -116,14 +169,60 @@ impl Grant {
         let machine = new.request.image().zip(share).map(|(image, share)| JobVm {
             image: image.to_owned(),
             cpus: share.slots,
-            memory: Size::of_bytes(share.consumed.get(MEMORY).copied().unwrap_or(0)),
+            memory: Size::of_bytes(share.memory_bytes()),
             hypervisor: settings.machines.hypervisor(),
         });
-        let mut limits = limits(queue, &new.request, share.map_or(1, |share| share.slots));
+        let mut limits = limits(queue, &new.request, share);
+        // A QOS or the end of a reservation can leave it less time than its request and its queue do.
+        let asked_s = duration_s(&new.request, queue).unwrap_or(u64::MAX);
+        if let Some(granted_s) = allocation.duration_s.filter(|seconds| *seconds < asked_s) {
+            limits.insert("h_rt".into(), granted_s);
+        }
         limits.retain(|name, _| !settings.resources.contains_key(name));
         // The guest has exactly the reserved memory, and QEMU itself needs more.
         limits.retain(|name, _| machine.is_none() || name.ends_with("_rt") || name.ends_with("_cpu"));
+        let known = known_gpus(settings.host(host), hardware);
+        let granted = |number: &u32| GrantedGpu {
+            number: *number,
+            gpu: known.get(*number as usize).cloned().unwrap_or_default(),
+        };
+        let gpus: Vec<GrantedGpu> = share.into_iter().flat_map(Share::gpus).map(granted).collect();
+        let cpus = share.map(|share| share.cpus.clone()).unwrap_or_default();
+        let binding = new.request.cores.binding.as_ref().filter(|_| !cpus.is_empty()).map(|binding| {
+            let in_host_file = allocation.shares.iter().filter(|_| binding.mode == BindingMode::Pe);
+            GrantedBinding {
+                cpus: cpus.clone(),
+                cores_on_hosts: in_host_file.map(|share| share.cores.clone()).collect(),
+            }
+        });
+        let has_steps = new.slurm.is_some() || new.has_dialect;
+        let for_steps = if has_steps { &allocation.shares[..] } else { &[] };
+        let memory_on = |share: &Share| {
+            let own = settings.queue_index(&share.queue).map(|index| settings.queue_on(index, &share.host));
+            let own = own.as_deref().unwrap_or(queue);
+            let limits =
+                LIMIT_MEMORY.into_iter().filter_map(|name| limit(own, &new.request, Some(share), name));
+            limits.min().unwrap_or(0)
+        };
         Grant {
+            topology: if has_steps && !cpus.is_empty() {
+                hardware.topology.clone()
+            } else {
+                Topology::default()
+            },
+            binding,
+            cpus,
+            denied_devices: if settings.policy.confine_gpus { other_files(known, &gpus) } else { Vec::new() },
+            gpus,
+            gpus_on_hosts: for_steps
+                .iter()
+                .map(|share| u32::try_from(share.gpu_count()).unwrap_or(u32::MAX))
+                .collect(),
+            memory_on_hosts: for_steps.iter().map(memory_on).collect(),
+            qos: allocation.qos_name().to_owned(),
+            reservation: allocation.reservation.clone(),
+            cluster_name: settings.cluster_name().to_owned(),
+            task_number: None,
             machine: machine.map(Box::new),
             hosts: allocation.shares.iter().map(|share| (share.host.clone(), share.slots)).collect(),
             parallel: allocation.parallel.clone(),
@@ -140,6 +239,12 @@ impl Grant {
             account: Some(new.account.clone()),
             overrides: new.overrides.clone(),
         }
+    }
+
+    /// Clears the fields from which `srun` concludes that no shepherd of the run is of release 0.3.0.
+    pub fn for_version_4(&mut self) {
+        self.gpus_on_hosts.clear();
+        self.memory_on_hosts.clear();
     }
 
     /// Brings a submission up to date with `qalter`.
@@ -170,22 +275,49 @@ fn is_limit(name: &str, amount: u64) -> bool {
     amount > 0 || ["_core", "_memorylocked", "_locks"].iter().any(|end| name.ends_with(end))
 }
 
-fn limits(queue: &QueueConfig, request: &Request, slots: u32) -> BTreeMap<String, u64> {
-    let limit = |name: &'static str| {
-        let times =
-            |is_per_slot: bool| if is_per_slot && PER_SLOT.contains(&name) { u64::from(slots) } else { 1 };
-        let own = request.amount(name).map(|own| own.saturating_mul(times(!request.per_host.contains(name))));
-        let of_queue =
-            queue.limits.get(name).and_then(Value::amount).map(|most| most.saturating_mul(times(true)));
-        let least = own.into_iter().chain(of_queue).filter(|amount| is_limit(name, *amount)).min()?;
-        Some((name.to_owned(), least))
-    };
+/// The amount of a limit. `INFINITY` counts where a job would otherwise inherit a finite limit.
+fn amount(name: &str, value: &Value) -> Option<u64> {
+    let is_inherited = name.ends_with("_stack") || name.ends_with("_core") || replaces_login_limit(name);
+    value.amount().or((is_inherited && *value == Value::Amount(INFINITY)).then_some(INFINITY))
+}
+
+/// The device files that none of a run's own GPUs has.
+fn other_files(known: &[Gpu], own: &[GrantedGpu]) -> Vec<String> {
+    let all: BTreeSet<&String> = known.iter().flat_map(|gpu| &gpu.files).collect();
+    all.into_iter().filter(|file| !own.iter().any(|own| own.gpu.files.contains(file))).cloned().collect()
+}
+
+/// The value of one limit on the host of a share.
+fn limit(queue: &QueueConfig, request: &Request, share: Option<&Share>, name: &str) -> Option<u64> {
+    let slots = share.map_or(1, |share| share.slots);
+    let times =
+        |is_per_slot: bool| if is_per_slot && PER_SLOT.contains(&name) { u64::from(slots) } else { 1 };
+    let own = request
+        .hard
+        .get(name)
+        .and_then(|value| amount(name, value))
+        .map(|own| own.saturating_mul(times(!request.per_host.contains(name))));
+    let is_by_gpu =
+        name == "h_vmem" && request.gpus.as_ref().is_some_and(|gpus| gpus.bytes_per_gpu.is_some());
+    let own = if is_by_gpu { share.map(Share::memory_bytes) } else { own };
+    let of_queue = queue
+        .limits
+        .get(name)
+        .and_then(|value| amount(name, value))
+        .map(|most| most.saturating_mul(times(true)));
+    own.into_iter().chain(of_queue).filter(|amount| is_limit(name, *amount)).min()
+}
+
+fn limits(queue: &QueueConfig, request: &Request, share: Option<&Share>) -> BTreeMap<String, u64> {
     let of_queue =
         queue.limits.iter().filter(|(name, _)| replaces_login_limit(name)).filter_map(|(name, value)| {
-            Some((format!("{OF_QUEUE}{name}"), value.amount().filter(|amount| is_limit(name, *amount))?))
+            Some((format!("{OF_QUEUE}{name}"), amount(name, value).filter(|amount| is_limit(name, *amount))?))
         });
     let names = BUILTINS.iter().filter(|builtin| builtin.is_limit).map(|builtin| builtin.name);
-    names.filter_map(limit).chain(of_queue).collect()
+    names
+        .filter_map(|name| Some((name.to_owned(), limit(queue, request, share, name)?)))
+        .chain(of_queue)
+        .collect()
 }
 
 fn saving(settings: &Settings, request: &Request) -> Option<Saving> {

@@ -3,15 +3,21 @@
 //! 1. No text of a user adds a field or a line, and each comes back as it was (`the_texts_of_a_job_come_back_unchanged`).
 //! 2. A task of a Slurm job ends in one of Slurm's final states (`a_slurm_job_has_slurms_final_states`).
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use super::{FIELDS, FROM_ZERO, split_category};
-use crate::config::resources::{LIMIT_MEMORY, Resource};
-use crate::ids::{JobId, TaskRange};
+use crate::allocation::Share;
+use crate::config::qos::NORMAL;
+use crate::config::resources::LIMIT_MEMORY;
+use crate::config::settings::Settings;
+use crate::ids::{JobId, TaskId, TaskRange};
 use crate::ranges::Ranges;
 use crate::record::{Exit, NewJob, Run, TaskEnd, Verdict, failed};
 use crate::request::is_default;
-use crate::slurm::{NO_ACCOUNT, SlurmJob, State};
+use crate::slurm::{NO_ACCOUNT, SlurmJob, State, raw_id};
+use crate::task_numbers::TaskNumbers;
 
 /// The exit status of a process that `qdel` has killed.
 const KILLED: i32 = 128 + 9;
@@ -39,9 +45,30 @@ pub struct Details {
     /// Whether that counts for each host, and not for each slot.
     #[serde(skip_serializing_if = "is_default")]
     pub is_memory_per_host: bool,
-    /// The GPUs on all its hosts.
+    /// The GPUs on all its hosts. For tasks that have no run: the fewest that each would have got.
     #[serde(skip_serializing_if = "is_default")]
     pub gpus: u64,
+    /// The same by their type, if the job has asked for one.
+    #[serde(skip_serializing_if = "is_default")]
+    pub gpu_kinds: BTreeMap<String, u64>,
+    /// See [`Run::run`]; 0 for tasks that have no run.
+    #[serde(skip_serializing_if = "is_default")]
+    pub run: u32,
+    /// It comes from `srun` or `salloc`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_interactive: bool,
+    /// The memory that it has asked for with each GPU.
+    #[serde(skip_serializing_if = "is_default")]
+    pub bytes_per_gpu: Option<u64>,
+    /// Its QOS. Empty for `normal`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub qos: String,
+    /// Its reservation.
+    #[serde(skip_serializing_if = "is_default")]
+    pub reservation: Option<String>,
+    /// The numbers of the tasks of its array. See [`Entry::raw_id`].
+    #[serde(skip_serializing_if = "is_default")]
+    pub task_numbers: Option<TaskNumbers>,
     /// The number of tasks of the whole job.
     pub task_count: u64,
     /// The number after the `%` of its array; 0 for none.
@@ -60,7 +87,12 @@ pub struct Details {
 }
 
 impl Details {
-    fn new(new: &NewJob, state: State) -> Option<Details> {
+    /// The name of its QOS.
+    pub fn qos_name(&self) -> &str {
+        if self.qos.is_empty() { NORMAL } else { &self.qos }
+    }
+
+    fn new(new: &NewJob, state: State, gpus: u64) -> Option<Details> {
         let mut job = SlurmJob { name: new.full_name().to_owned(), ..SlurmJob::clone(new.slurm.as_ref()?) };
         if let Some(changed) = &new.overrides {
             let fields = [&mut job.work_dir, &mut job.stdin, &mut job.stdout, &mut job.stderr];
@@ -78,6 +110,16 @@ impl Details {
             time_limit_s: new.request.amount("h_rt").filter(|limit| *limit > 0),
             memory_bytes: memory.map(|(_, bytes)| bytes),
             is_memory_per_host: memory.is_some_and(|(name, _)| new.request.per_host.contains(name)),
+            gpus,
+            gpu_kinds: new
+                .request
+                .gpus
+                .iter()
+                .filter_map(|asked| Some((asked.kind.clone()?, gpus)))
+                .collect(),
+            is_interactive: new.request.interactive,
+            bytes_per_gpu: new.request.gpus.as_ref().and_then(|gpus| gpus.bytes_per_gpu),
+            task_numbers: new.task_numbers(),
             task_count: new.task_count(),
             task_limit: new.task_limit,
             job,
@@ -91,25 +133,35 @@ impl Details {
             State::Failed if exit.reason.contains(Exit::SHUT_DOWN) => State::NodeFail,
             state => state,
         };
-        let (details, shares) = (Details::new(new, state)?, &run.allocation.shares);
+        let shares = &run.allocation.shares;
+        let details = Details::new(new, state, shares.iter().map(Share::gpu_count).sum())?;
         Some(Details {
             is_final: *verdict != Verdict::Requeued,
             cancelled_by: run.deleted_by,
             restarts: run.restarts(),
             time_limit_s: run.allocation.duration_s.or(details.time_limit_s),
-            gpus: shares.iter().filter_map(|share| share.consumed.get(Resource::GPU)).sum(),
+            run: run.run,
+            qos: run.allocation.qos.clone().unwrap_or_default(),
+            reservation: run.allocation.reservation.clone(),
             reason: exit.reason.clone(),
             hosts: shares.iter().map(|share| share.host.clone()).collect(),
             ..details
         })
     }
 
-    pub(super) fn of_deletion(new: &NewJob, places: Ranges, uid: Option<u32>) -> Option<Details> {
+    pub(super) fn of_deletion(
+        settings: &Settings,
+        new: &NewJob,
+        places: Ranges,
+        uid: Option<u32>,
+    ) -> Option<Details> {
         Some(Details {
+            qos: Some(settings.qos_name(new)).filter(|name| *name != NORMAL).unwrap_or_default().to_owned(),
+            reservation: settings.reservation_name(&new.request).map(str::to_owned),
             cancelled_by: uid,
             reason: if uid.is_none() { "its dependency can never be met".into() } else { String::new() },
             shared_by: new.array.map(|array| (array, places)),
-            ..Details::new(new, State::Cancelled)?
+            ..Details::new(new, State::Cancelled, new.request.least_gpus())?
         })
     }
 
@@ -184,6 +236,17 @@ fn verdict_of(code: u32, exit_status: i32) -> Verdict {
 }
 
 impl Entry {
+    /// See [`NewJob::raw_id`].
+    pub fn raw_id(&self, task: Option<TaskId>) -> u64 {
+        let own = task.and_then(|task| self.slurm.as_ref()?.task_numbers?.of(task));
+        own.unwrap_or_else(|| raw_id(self.job, task))
+    }
+
+    /// The task of its array that has a short number. The line need not cover that task.
+    pub fn task_of_raw_id(&self, id: u64) -> Option<TaskId> {
+        self.slurm.as_ref()?.task_numbers?.task(id)
+    }
+
     /// Reads the line of any job, with or without its newline. `None` for other text.
     pub fn parse(line: &str) -> Option<Entry> {
         let fields: Vec<&str> = line.trim_end_matches('\n').split(':').collect();
@@ -195,7 +258,13 @@ impl Entry {
         let amount = |number: usize| field(number).parse::<f64>().unwrap_or(0.0);
         let (code, exit_status): (u32, i32) = (field(12).parse().ok()?, field(13).parse().ok()?);
         let limit = split_category(field(40)).1.map(str::to_owned);
-        let end = TaskEnd { exit_status, failed: code, verdict: verdict_of(code, exit_status), limit };
+        let end = TaskEnd {
+            exit_status,
+            failed: code,
+            verdict: verdict_of(code, exit_status),
+            limit,
+            is_preempted: false,
+        };
         let task = field(36).parse::<u64>().ok().filter(|task| *task > 0 || field(40).ends_with(FROM_ZERO));
         let is_signal = exit_status > 128 && !matches!(code, 0 | failed::EPILOG | failed::NO_STATUS);
         let account = [field(32), field(7)].into_iter().find(|name| !["NONE", NO_ACCOUNT].contains(name));

@@ -8,31 +8,34 @@ use files::{Result, text_file, version};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::queues::split_user;
-use super::resources::replaces_login_limit;
+use super::resources::{QOS, RESERVATION};
 use super::settings::{Settings, Texts};
-use super::{hosts, machines, policy, queues};
+use super::{hosts, policy, queues, users};
 
-/// The keys that release 0.2.0 refuses: the file, its array of tables, and the keys in those. No key means the array itself.
-const NEW_KEYS: [(&str, &str, &[&str]); 7] = [
-    (
-        queues::FILE,
-        "queue",
-        &["batch", "owners", "load_thresholds", "suspend_thresholds", "subordinate_slots", "on"],
-    ),
-    (hosts::FILE, "host", &["user_lists", "xuser_lists", "projects", "xprojects"]),
-    (hosts::FILE, "resource", &["shortcut", "relop"]),
-    (hosts::FILE, "maintenance", &[]),
-    (policy::FILE, "quota_set", &[]),
-    (policy::FILE, "mail", &["tls", "user", "password_file", "ca_file"]),
-    (machines::FILE, "network", &["nat", "dhcp"]),
+/// Keys that release 0.3.0 refuses.
+struct NewKeys {
+    file: &'static str,
+    /// The array of tables that has them. `None` means the top of the file.
+    table: Option<&'static str>,
+    keys: &'static [&'static str],
+}
+
+const POLICY_KEYS: [&str; 7] =
+    ["cluster_name", "find_gpus", "bind_cores", "confine_gpus", "ssh_needs_job", "default_qos", "weight_qos"];
+
+const NEW_KEYS: [NewKeys; 6] = [
+    NewKeys { file: policy::FILE, table: None, keys: &POLICY_KEYS },
+    NewKeys { file: hosts::FILE, table: Some("host"), keys: &["gpus"] },
+    NewKeys { file: queues::FILE, table: None, keys: &["reservation"] },
+    NewKeys { file: users::FILE, table: None, keys: &["qos"] },
+    NewKeys { file: users::FILE, table: Some("user"), keys: &["qos", "default_qos"] },
+    NewKeys { file: users::FILE, table: Some("project"), keys: &["qos", "default_qos"] },
 ];
 
-/// A part of a TOML file, with its strings as they are written.
+/// A part of a TOML file.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum Item {
-    Text(String),
     List(Vec<Item>),
     Table(BTreeMap<String, Item>),
     Other(IgnoredAny),
@@ -44,83 +47,59 @@ impl Item {
         match self {
             Item::Table(items) => items.get(key).into_iter().collect(),
             Item::List(items) => items.iter().flat_map(|item| item.values_of(key)).collect(),
-            Item::Text(_) | Item::Other(_) => Vec::new(),
-        }
-    }
-
-    /// The first value of a key `memory` whose unit is not `M`, `G` or `T`.
-    fn size_with_new_unit(&self, key: &str) -> Option<&str> {
-        match self {
-            Item::Text(text) if key == "memory" && !text.contains(['M', 'G', 'T', 'm', 'g', 't']) => {
-                Some(text)
-            }
-            Item::List(items) => items.iter().find_map(|item| item.size_with_new_unit(key)),
-            Item::Table(items) => items.iter().find_map(|(key, item)| item.size_with_new_unit(key)),
-            Item::Text(_) | Item::Other(_) => None,
+            Item::Other(_) => Vec::new(),
         }
     }
 }
 
-/// Refuses the names of resources that need a newer cluster version.
+/// A stock file in which the new keys are comments.
+pub(super) fn without_new_keys(text: &str) -> String {
+    let mark = |line: &str| if POLICY_KEYS.iter().any(|key| line.starts_with(key)) { "#" } else { "" };
+    text.lines().map(|line| format!("{}{line}\n", mark(line))).collect()
+}
+
+/// Refuses the names in `-l` that need a newer cluster version.
 pub fn check_resources<'a>(
     layout: &Layout,
     settings: &Settings,
     names: impl IntoIterator<Item = &'a String>,
 ) -> Result<()> {
-    match names.into_iter().find(|name| replaces_login_limit(name) && !settings.resources.contains_key(*name))
-    {
-        Some(name) => version::require(layout.root(), version::LOGIN_LIMITS, &format!("the limit {name}")),
+    let is_new = |name: &&String| {
+        [QOS, RESERVATION].contains(&name.as_str()) && !settings.resources.contains_key(*name)
+    };
+    match names.into_iter().find(is_new) {
+        Some(name) => version::require(layout.root(), version::SCHEDULER_5, &format!("-l {name}")),
         None => Ok(()),
     }
 }
 
-/// Describes a key or a value of the queues, hosts, quota sets and networks that release 0.2.0 lacks.
+/// Describes a key or a name that release 0.3.0 refuses.
 fn new_setting(layout: &Layout, settings: &Settings, texts: &Texts) -> Result<Option<String>> {
-    for (name, table, keys) in NEW_KEYS {
-        let text = texts.get(name).map_or("", String::as_str);
+    for NewKeys { file, table, keys } in NEW_KEYS {
+        let text = texts.get(file).map_or("", String::as_str);
         // Every command comes here, and most files need no second parse.
-        if !text.contains(table) {
+        if !keys.iter().any(|key| text.contains(key)) {
             continue;
         }
-        let file: Item = text_file::parse(text, &layout.config().join(name))?;
-        let Some(tables) = file.values_of(table).pop() else { continue };
-        if let Some(key) =
-            keys.iter().find(|key| !tables.values_of(key).is_empty()).or(keys.is_empty().then_some(&table))
-        {
-            return Ok(Some(format!("the key {key} in {name}")));
+        let top: Item = text_file::parse(text, &layout.config().join(file))?;
+        let Some(tables) = table.map_or(Some(&top), |table| top.values_of(table).pop()) else { continue };
+        if let Some(key) = keys.iter().find(|key| !tables.values_of(key).is_empty()) {
+            return Ok(Some(format!("the key {key} in {file}")));
         }
     }
-    let is_consumed =
-        |name: &&String| settings.resources.get(*name).is_none_or(|resource| resource.per.is_some());
-    if let Some(name) = settings.queues.iter().flat_map(|queue| queue.resources.keys()).find(is_consumed) {
-        return Ok(Some(format!("a queue's amount of {name}")));
-    }
-    let of_queues = settings.queues.iter().flat_map(|queue| [&queue.prolog, &queue.epilog]);
-    let commands =
-        of_queues.chain(settings.parallel_environments.values().flat_map(|pe| [&pe.start, &pe.stop]));
-    let mut users = commands.flatten().filter_map(|line| split_user(line));
-    Ok(users.find(|(user, _)| *user != "root").map(|(user, _)| format!("a command that runs as {user}")))
+    let with_colon = settings.resources.keys().find(|name| name.contains(':'));
+    Ok(with_colon.map(|name| format!("the colon in the name of the resource {name}")))
 }
 
 /// Refuses valid settings that need a newer cluster version. `texts` are their files.
 pub fn check_settings(layout: &Layout, settings: &Settings, texts: &Texts) -> Result<()> {
-    // Every command comes here, and the checks parse the files again. None of them needs a later version than this.
-    if version::allows(layout.root(), version::SCHEDULER)? {
+    if version::allows(layout.root(), version::SCHEDULER_5)? {
         return Ok(());
     }
-    check_resources(layout, settings, settings.queues.iter().flat_map(|queue| queue.limits.keys()))?;
-    if let Some(what) = new_setting(layout, settings, texts)? {
-        version::require(layout.root(), version::SCHEDULER, &what)?;
+    match new_setting(layout, settings, texts)? {
+        Some(what) => version::require(layout.root(), version::SCHEDULER_5, &what),
+        None => Ok(()),
     }
-    if settings.compatibility != Default::default() {
-        version::require(layout.root(), version::SCHEDULER, super::compatibility::FILE)?;
-    }
-    let text = texts.get(machines::FILE).map_or("", String::as_str);
-    let file: Item = text_file::parse(text, &layout.config().join(machines::FILE))?;
-    file.size_with_new_unit("").map_or(Ok(()), |size| {
-        let what = format!("the unit of {size:?} in {}", machines::FILE);
-        version::require(layout.root(), version::ALL_SIZE_UNITS, &what)
-    })
 }
 
 #[cfg(test)]
@@ -131,29 +110,31 @@ mod tests {
 
     #[test]
     fn new_settings_wait_for_the_cluster_version() {
+        let booked = "[[queue]]\nname = 'all.q'\n[[reservation]]\nname = 'r'\nhosts = ['n']\n\
+                      start = 2027-03-01T08:00:00Z\nend = 2027-03-02T08:00:00Z\n";
         for (file, text, named) in [
-            ("queues.toml", "[[queue]]\nname = 'a.q'\nlimits = { h_locks = 9 }\n", "the limit h_locks"),
-            ("queues.toml", "[[queue]]\nname = 'a.q'\nbatch = true\n", "the key batch in queues.toml"),
-            ("queues.toml", "[[queue]]\nname = 'a.q'\nresources = { h_vmem = '9G' }\n", "amount of h_vmem"),
-            ("queues.toml", "[[queue]]\nname = 'a.q'\nprolog = 'bin@/x'\n", "runs as bin"),
-            ("scheduler.toml", "[[quota_set]]\nname = 's'\n", "the key quota_set"),
-            ("machines.toml", "[[network]]\nname = 'n'\nbridge = 'b'\ndhcp = true\n", "the key dhcp"),
-            ("compatibility.toml", "grid_engine_output = true\n", "compatibility.toml"),
-            ("machines.toml", "[limits]\ncpus = 2\nmemory = '4096K'\n", "the unit of \"4096K\""),
+            ("scheduler.toml", "bind_cores = true\n", "the key bind_cores in scheduler.toml"),
+            ("scheduler.toml", "cluster_name = 'x'\n", "the key cluster_name"),
+            ("hosts.toml", "[[host]]\nname = 'n'\ngpus = [{ type = 'a' }]\n", "the key gpus"),
+            ("hosts.toml", "[[resource]]\nname = 'GEN:x'\ntype = 'bool'\n", "the colon"),
+            ("users.toml", "[[qos]]\nname = 'high'\n", "the key qos"),
+            ("users.toml", "[[user]]\nname = 'ann'\ndefault_qos = 'normal'\n", "the key default_qos"),
+            ("queues.toml", booked, "the key reservation"),
         ] {
             let dir = tempfile::tempdir().unwrap();
-            version::simulate(dir.path(), 3).unwrap();
+            version::simulate(dir.path(), 4).unwrap();
             files::layout::create(dir.path(), &[settings::create]).unwrap();
             let layout = Layout::new(dir.path());
             let before = InForce::load(&layout).unwrap();
             before.accept(&layout).unwrap();
+            assert!(check_resources(&layout, &before.settings, [&QOS.to_owned()]).is_err());
             std::fs::write(layout.config().join(file), text).unwrap();
             files::saved::mark(&layout.config().join(file), text.as_bytes());
             let held = InForce::load(&layout).unwrap();
             assert_eq!(held.settings, before.settings);
             let mistake = held.mistake.unwrap().to_string();
             assert!(mistake.contains(named) && mistake.contains("upgrade finalize"), "{mistake}");
-            version::simulate(dir.path(), 4).unwrap();
+            version::simulate(dir.path(), 5).unwrap();
             assert_ne!(InForce::load(&layout).unwrap().settings, before.settings);
         }
     }

@@ -6,10 +6,12 @@ use std::time::Duration;
 use files::names::{HostNames, check_host_name, host_matches};
 use files::pattern::WILDCARDS;
 use files::text_file::duration;
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer};
 
 use super::maintenance::Window;
 use super::resources::{Resource, Value};
+use crate::hardware::{GPUS_MAX, Gpu};
+use crate::shape::is_gpu_kind;
 
 /// The machine's architecture in Grid Engine's words.
 pub const ARCH: &str = if cfg!(target_arch = "x86_64") {
@@ -46,6 +48,9 @@ pub struct HostConfig {
     pub memory: Option<Value>,
     /// The host's resources, by name.
     pub resources: BTreeMap<String, Value>,
+    /// Replaces the GPUs that its agent finds. `resources` then has their number, unless it states another.
+    #[serde(deserialize_with = "gpus")]
+    pub gpus: Option<Vec<Gpu>>,
     /// The access lists that may use it. Empty means all users.
     pub user_lists: Vec<String>,
     /// The access lists that may not use it.
@@ -63,7 +68,43 @@ pub struct HostConfig {
     pub in_use_command: Option<String>,
 }
 
+/// A [`Gpu`] in which a misspelt key is an error.
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct GpuEntry {
+    r#type: String,
+    files: Vec<String>,
+    uuid: String,
+    node: Option<u32>,
+}
+
+fn gpus<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<Gpu>>, D::Error> {
+    let gpu = |GpuEntry { r#type, files, uuid, node }| Gpu { kind: r#type, files, uuid, node };
+    Ok(Some(Vec::deserialize(from)?.into_iter().map(gpu).collect()))
+}
+
 impl HostConfig {
+    /// Checks `gpus`, and puts their number into `resources`.
+    pub(super) fn count_gpus(&mut self) -> Result<(), String> {
+        let Some(gpus) = &self.gpus else { return Ok(()) };
+        if gpus.len() > GPUS_MAX {
+            return Err(format!("it has more than {GPUS_MAX} GPUs"));
+        }
+        for gpu in gpus {
+            if !gpu.kind.is_empty() && !is_gpu_kind(&gpu.kind) {
+                return Err(format!("{:?} is not a type of GPU", gpu.kind));
+            }
+            if let Some(file) = gpu.files.iter().find(|file| !file.starts_with('/') || file.contains('\0')) {
+                return Err(format!("the device file {file:?} must be an absolute path"));
+            }
+            if !gpu.uuid.chars().all(|char| char.is_ascii_alphanumeric() || "-/".contains(char)) {
+                return Err(format!("{:?} is not the UUID of a GPU", gpu.uuid));
+            }
+        }
+        self.resources.entry(Resource::GPU.into()).or_insert(Value::Amount(gpus.len() as u64));
+        Ok(())
+    }
+
     /// Its `user_lists`, `xuser_lists`, `projects` and `xprojects`.
     pub fn access(&self) -> [&[String]; 4] {
         [&self.user_lists, &self.xuser_lists, &self.projects, &self.xprojects]
@@ -77,6 +118,7 @@ impl Default for HostConfig {
             slots: None,
             memory: None,
             resources: BTreeMap::new(),
+            gpus: None,
             user_lists: Vec::new(),
             xuser_lists: Vec::new(),
             projects: Vec::new(),

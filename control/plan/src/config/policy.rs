@@ -10,11 +10,27 @@ use crate::config::quota_sets::QuotaSetEntry;
 
 /// The file's name in `config/`.
 pub const FILE: &str = "scheduler.toml";
+/// The name of a cluster without `cluster_name`.
+pub const CLUSTER_NAME: &str = "brickyard";
 
 /// `docs/admin/policies.md` describes each key. In the limits, 0 means none.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Policy {
+    /// The name that Slurm's commands show and accept.
+    pub cluster_name: String,
+    /// A host without GPUs in `hosts.toml` offers those that its agent finds.
+    pub find_gpus: bool,
+    /// Each job is bound to CPUs of its own.
+    pub bind_cores: bool,
+    /// A job cannot open the device files of other GPUs than its own.
+    pub confine_gpus: bool,
+    /// A user can log in only to a host that runs one of the user's jobs.
+    pub ssh_needs_job: bool,
+    /// The QOS of jobs whose user and project have no default. `None` means `normal`.
+    pub default_qos: Option<String>,
+    /// The weight of the priority of its QOS in a job's rank.
+    pub weight_qos: f64,
     /// The weight of `qsub -p` in a job's rank.
     pub weight_priority: f64,
     /// The weight of the tickets in a job's rank.
@@ -49,6 +65,13 @@ pub struct Policy {
 impl Default for Policy {
     fn default() -> Self {
         Policy {
+            cluster_name: CLUSTER_NAME.into(),
+            find_gpus: false,
+            bind_cores: false,
+            confine_gpus: false,
+            ssh_needs_job: false,
+            default_qos: None,
+            weight_qos: 1.0,
             weight_priority: 1.0,
             weight_ticket: 0.5,
             functional_tickets: 0,
@@ -74,12 +97,17 @@ impl Policy {
     }
 
     pub(super) fn check(&self) -> Result<(), String> {
-        for (key, weight) in
-            [("weight_priority", self.weight_priority), ("weight_ticket", self.weight_ticket)]
-        {
+        for (key, weight) in [
+            ("weight_priority", self.weight_priority),
+            ("weight_ticket", self.weight_ticket),
+            ("weight_qos", self.weight_qos),
+        ] {
             if !(0.0..=1e6).contains(&weight) {
                 return Err(format!("{key} = {weight} is not between 0 and 1000000"));
             }
+        }
+        if !files::names::plain_name(&self.cluster_name) {
+            return Err("cluster_name may only have up to 64 letters, digits, \".\", \"_\" and \"-\"".into());
         }
         if self.window == 0 {
             return Err("window must be at least 1".into());

@@ -10,6 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use super::SLOTS_MAX;
 use super::overrides::Override;
+use super::reservations::Booking;
 use super::resources::{Value, whole};
 use super::thresholds::Thresholds;
 
@@ -22,6 +23,7 @@ pub(super) struct QueuesFile {
     pub queue: Vec<QueueConfig>,
     pub parallel_environment: Vec<ParallelEnvironment>,
     pub checkpoint: Vec<Checkpoint>,
+    pub reservation: Vec<Booking>,
 }
 
 /// How the interpreter of a script is found.

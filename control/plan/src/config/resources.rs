@@ -5,7 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 /// The amount that stands for `INFINITY`.
-pub(crate) const INFINITY: u64 = u64::MAX;
+pub const INFINITY: u64 = u64::MAX;
 /// The largest finite amount. Sums over all jobs of a host stay far below `u64::MAX`.
 const AMOUNT_MAX: f64 = (1u64 << 60) as f64;
 
@@ -24,6 +24,10 @@ pub fn replaces_login_limit(name: &str) -> bool {
 
 /// The request that runs a job in a VM.
 pub const IMAGE: &str = "image";
+/// The request that names a job's QOS, unless the site has a resource of this name.
+pub const QOS: &str = "qos";
+/// The request that names a job's reservation, unless the site has a resource of this name.
+pub const RESERVATION: &str = "reservation";
 
 /// The value of a resource.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -12,7 +12,7 @@ use files::layout::{Layout, create_once};
 use files::names::{HostNames, plain_name};
 use files::pattern::{self, WILDCARDS};
 use files::sealed::{self, MESSAGE_MAX};
-use files::{Error, Result, text_file};
+use files::{Error, Result, text_file, version};
 
 use super::SLOTS_MAX;
 use super::compatibility::{self, Compatibility};
@@ -20,10 +20,13 @@ use super::hosts::{self, ALL_HOSTS, HostConfig, HostSet, HostsFile};
 use super::machines::{self, MachinesConfig};
 use super::maintenance::Window;
 use super::policy::{self, Policy};
+use super::qos::{self, Qos};
 use super::queues::{self, Checkpoint, ParallelEnvironment, QueueConfig, QueuesFile};
 use super::quota_sets::QuotaSet;
+use super::reservations::Booking;
 use super::resources::{self, Kind, Relation, Resource, Value};
 use super::users::{self, Project, UserConfig, UsersFile};
+use crate::constraint::is_feature_name;
 
 /// The files, each with its text in a new cluster.
 pub(crate) const STOCK: [(&str, &str); 5] = [
@@ -48,6 +51,16 @@ pub struct Member<'a> {
     pub name: &'a str,
     /// `None` while the user database does not know the user.
     pub groups: Option<&'a [String]>,
+}
+
+impl Member<'_> {
+    /// Whether an entry is the user's name, or one of the user's Unix groups with `@`.
+    pub fn is_meant_by(&self, entry: &str) -> bool {
+        match entry.strip_prefix('@') {
+            Some(group) => self.groups.into_iter().flatten().any(|own| own == group),
+            None => entry == self.name,
+        }
+    }
 }
 
 /// The settings.
@@ -75,6 +88,10 @@ pub struct Settings {
     pub access_lists: BTreeMap<String, Vec<String>>,
     /// By name.
     pub projects: BTreeMap<String, Project>,
+    /// The qualities of service by name, with `normal`.
+    pub qos: BTreeMap<String, Qos>,
+    /// The reservations, also those that are over. Where two overlap, the earlier one in this list wins.
+    pub reservations: Vec<Booking>,
     /// `scheduler.toml`.
     pub policy: Policy,
     /// `compatibility.toml`.
@@ -100,7 +117,8 @@ fn by_name<T>(kind: &str, objects: Vec<T>, name: fn(&T) -> &str) -> Result<BTree
             return Err(format!("a {kind} has no name"));
         }
         // Directory services put `@` and `\` into user names.
-        if !plain_name(&name) && kind != "user" {
+        let is_valid = if kind == "resource" { is_feature_name(&name) } else { plain_name(&name) };
+        if !is_valid && kind != "user" {
             return Err(format!(
                 "{kind} name {name:?} may only have up to 64 letters, digits, \".\", \"_\" and \"-\""
             ));
@@ -138,8 +156,52 @@ impl Settings {
         settings.add_queues(queues, &groups).map_err(within(queues::FILE))?;
         let machines = text_file::parse(text(machines::FILE), &dir.join(machines::FILE))?;
         settings.add_machines(machines).map_err(within(machines::FILE))?;
+        settings.check_qos_names(&settings.policy.default_qos, &[]).map_err(within(policy::FILE))?;
         settings.add_quota_sets().map_err(within(policy::FILE))?;
         Ok(settings)
+    }
+
+    /// The name that Slurm's commands show and accept.
+    pub fn cluster_name(&self) -> &str {
+        &self.policy.cluster_name
+    }
+
+    /// The QOS that every cluster has.
+    pub fn normal_qos(&self) -> &Qos {
+        self.qos.get(qos::NORMAL).unwrap_or(&qos::PLAIN)
+    }
+
+    fn add_qos(&mut self, entries: Vec<Qos>) -> Result<(), String> {
+        self.qos = by_name("QOS", entries, |qos| &qos.name)?;
+        self.qos.entry(qos::NORMAL.into()).or_insert_with(|| qos::PLAIN.clone());
+        for (name, qos) in &self.qos {
+            self.check_access([&qos.user_lists, &[], &qos.projects, &[]])
+                .map_err(|why| format!("QOS {name}: {why}"))?;
+        }
+        qos::check_preemption(&self.qos)
+    }
+
+    fn check_qos_names(&self, default: &Option<String>, list: &[String]) -> Result<(), String> {
+        if let Some(name) = default.iter().chain(list).find(|name| !self.qos.contains_key(*name)) {
+            return Err(format!("there is no QOS {name:?}"));
+        }
+        match default {
+            Some(name) if !list.is_empty() && !list.contains(name) => {
+                Err(format!("its list of QOS lacks its default, {name}"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn check_booking(&self, booking: &Booking, groups: &BTreeMap<String, Vec<String>>) -> Result<(), String> {
+        if booking.end.ms <= booking.start.ms {
+            return Err("its end is not after its start".into());
+        }
+        if booking.hosts.is_empty() {
+            return Err("it has no hosts".into());
+        }
+        HostSet::resolve(&booking.hosts, groups)?;
+        check_known("project", &booking.projects, &self.projects)
     }
 
     fn add_quota_sets(&mut self) -> Result<(), String> {
@@ -196,12 +258,15 @@ impl Settings {
         self.access_lists = lists.into_iter().map(|(name, list)| (name, list.entries)).collect();
         self.projects = by_name("project", file.project, |project| &project.name)?;
         self.users = by_name("user", file.user, |user| &user.name)?;
+        self.add_qos(file.qos)?;
         for (name, project) in &self.projects {
             self.check_lists(&project.user_lists, &project.xuser_lists)
+                .and_then(|()| self.check_qos_names(&project.default_qos, &project.qos))
                 .map_err(|why| format!("project {name}: {why}"))?;
         }
         self.users.iter().try_for_each(|(name, user)| {
             check_known("project", user.default_project.as_slice(), &self.projects)
+                .and_then(|()| self.check_qos_names(&user.default_qos, &user.qos))
                 .map_err(|why| format!("user {name}: {why}"))
         })
     }
@@ -216,7 +281,9 @@ impl Settings {
     /// Returns the entries of each host group.
     fn add_hosts(&mut self, file: HostsFile) -> Result<BTreeMap<String, Vec<String>>, String> {
         self.resources = by_name("resource", file.resource, |resource| &resource.name)?;
-        if file.host.iter().any(|host| host.resources.contains_key(Resource::GPU)) {
+        let has_gpus = |host: &HostConfig| host.gpus.is_some() || host.resources.contains_key(Resource::GPU);
+        // A site's own resource keeps the name, also as a shortcut or in capitals.
+        if file.host.iter().any(has_gpus) || self.policy.find_gpus && self.resource(Resource::GPU).is_none() {
             self.resources.entry(Resource::GPU.into()).or_insert_with(Resource::gpu);
         }
         for (name, resource) in &mut self.resources {
@@ -275,6 +342,7 @@ impl Settings {
             return Err(format!("it has more than {SLOTS_MAX} slots"));
         }
         self.check_access(host.access())?;
+        host.count_gpus()?;
         normalize("memory", Kind::Memory, &mut host.memory)?;
         if host.memory.as_ref().and_then(Value::amount).is_some_and(|bytes| bytes < 1 << 20) {
             return Err("memory is less than 1M: write it with its unit, such as \"64G\"".into());
@@ -321,6 +389,12 @@ impl Settings {
             self.queue_hosts.push(hosts);
             self.queues.push(queue);
         }
+        for booking in by_name("reservation", file.reservation, |booking| &booking.name)?.into_values() {
+            self.check_booking(&booking, groups)
+                .map_err(|why| format!("reservation {}: {why}", booking.name))?;
+            self.reservations.push(booking);
+        }
+        self.reservations.sort_by_key(|booking| (!booking.maintenance, booking.start.ms));
         self.below = (0..self.queues.len()).map(|queue| self.find_below(queue)).collect::<Result<_, _>>()?;
         Ok(())
     }
@@ -396,6 +470,10 @@ impl Settings {
             .find(|resource| is_it(&resource.name) || resource.shortcut.iter().any(is_it));
         own.map(|resource| (resource.name.as_str(), resource.kind))
             .or_else(|| resources::builtin_called(name).map(|builtin| (builtin.name, builtin.kind)))
+            .or_else(|| {
+                let mut names = [resources::QOS, resources::RESERVATION].into_iter();
+                names.find(|known| known.eq_ignore_ascii_case(name)).map(|known| (known, Kind::String))
+            })
     }
 
     /// Reads one entry of `-l`.
@@ -427,11 +505,7 @@ impl Settings {
 
     /// Whether an access list has a user, or one of the user's Unix groups.
     pub(crate) fn is_in_list(&self, list: &str, member: Member<'_>) -> bool {
-        let is_entry = |entry: &String| match entry.strip_prefix('@') {
-            Some(group) => member.groups.into_iter().flatten().any(|own| own == group),
-            None => entry == member.name,
-        };
-        self.access_lists.get(list).into_iter().flatten().any(is_entry)
+        self.access_lists.get(list).into_iter().flatten().any(|entry| member.is_meant_by(entry))
     }
 
     /// A limit for one user: the user's own, or else the general one. `None`: there is none.
@@ -577,7 +651,12 @@ impl InForce {
 /// Creates the stock files that are missing.
 pub fn create(disk: &Disk, layout: &Layout) -> Result<()> {
     compatibility::create(disk, layout)?;
-    STOCK.into_iter().try_for_each(|(name, text)| create_once(disk, &layout.config(), name, text, 0o644))
+    let has_version_5 = version::allows(layout.root(), version::SCHEDULER_5)?;
+    for (name, text) in STOCK {
+        let text = if has_version_5 { text.to_owned() } else { super::gates::without_new_keys(text) };
+        create_once(disk, &layout.config(), name, &text, 0o644)?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -595,17 +674,17 @@ mod tests {
     }
 
     #[test]
-    fn the_stock_files_state_the_defaults_but_honour_the_first_line_of_scripts() {
+    fn the_stock_files_state_the_defaults_except_for_scripts_cores_and_gpus() {
         let mut stock = parse(&[]).unwrap();
         assert_eq!(
             std::mem::take(&mut stock.queues[0].shell_start_mode),
             queues::ShellStartMode::UnixBehavior
         );
         let bare = [
-            (queues::FILE, "[[queue]]\nname = 'all.q'"),
+            (queues::FILE, "[[queue]]\nname = 'all.q'\nlimits = { s_stack = 'INFINITY' }"),
             (hosts::FILE, ""),
             (users::FILE, ""),
-            (policy::FILE, ""),
+            (policy::FILE, "find_gpus = true\nbind_cores = true\nconfine_gpus = true"),
         ];
         assert_eq!(stock, parse(&bare).unwrap());
     }
@@ -656,6 +735,23 @@ mod tests {
                 "line 3: 2027-03-01T08:00:00 is not a time with",
             ),
             (users::FILE, "[[user]]\nname = 'ann'\ndefault_project = 'x'", "no project \"x\""),
+            (users::FILE, "[[user]]\nname = 'ann'\nqos = ['x']", "user ann: there is no QOS \"x\""),
+            (
+                users::FILE,
+                "[[qos]]\nname = 'a'\npreempt = ['b']\n[[qos]]\nname = 'b'\npreempt = ['a']",
+                "preempts itself",
+            ),
+            (users::FILE, "[[qos]]\nname = 'a'\nper_user = { gpus = 1 }", "unknown field `gpus`"),
+            (policy::FILE, "default_qos = 'x'", "no QOS \"x\""),
+            (policy::FILE, "cluster_name = 'a b'", "cluster_name"),
+            (hosts::FILE, "[[host]]\nname = 'n'\ngpus = [{ file = '/dev/x' }]", "unknown field `file`"),
+            (hosts::FILE, "[[host]]\nname = 'n'\ngpus = [{ files = ['x'] }]", "absolute path"),
+            (
+                queues::FILE,
+                "[[queue]]\nname = 'a'\n[[reservation]]\nname = 'r'\nhosts = ['n']\n\
+                 start = 2027-03-02T08:00:00Z\nend = 2027-03-01T08:00:00Z",
+                "reservation r: its end is not after",
+            ),
             (policy::FILE, "weight_ticket = –1", "not a hyphen"),
         ] {
             let error = parse(&[(name, text)]).unwrap_err().to_string();

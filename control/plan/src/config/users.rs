@@ -1,6 +1,8 @@
-//! `config/users.toml`: operators, users, access lists and projects.
+//! `config/users.toml`: operators, users, access lists, projects and QOS.
 
 use serde::Deserialize;
+
+use super::qos::Qos;
 
 /// The file's name in `config/`.
 pub const FILE: &str = "users.toml";
@@ -12,6 +14,7 @@ pub(super) struct UsersFile {
     pub user: Vec<UserConfig>,
     pub access_list: Vec<AccessList>,
     pub project: Vec<Project>,
+    pub qos: Vec<Qos>,
 }
 
 /// What differs for one user from `scheduler.toml`. A user needs no entry.
@@ -25,9 +28,16 @@ pub struct UserConfig {
     pub shares: Option<u32>,
     /// The project of jobs that name none.
     pub default_project: Option<String>,
-    pub(crate) max_jobs: Option<u32>,
-    pub(crate) max_running: Option<u32>,
-    pub(crate) max_slots: Option<u32>,
+    /// The QOS of jobs that name none.
+    pub default_qos: Option<String>,
+    /// The QOS that the user may use. Empty means those of the job's project.
+    pub qos: Vec<String>,
+    /// Replaces `max_jobs_per_user`.
+    pub max_jobs: Option<u32>,
+    /// Replaces `max_running_per_user`.
+    pub max_running: Option<u32>,
+    /// Replaces `max_slots_per_user`.
+    pub max_slots: Option<u32>,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -51,4 +61,8 @@ pub struct Project {
     pub user_lists: Vec<String>,
     /// The access lists that may not use it.
     pub xuser_lists: Vec<String>,
+    /// The QOS of jobs that name none, and whose user has no default.
+    pub default_qos: Option<String>,
+    /// The QOS that its jobs may use. Empty means all.
+    pub qos: Vec<String>,
 }

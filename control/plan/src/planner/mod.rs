@@ -21,6 +21,7 @@ mod reserve;
 mod suspend;
 pub mod testing;
 mod vms;
+mod waiting;
 
 #[cfg(test)]
 mod properties;
@@ -39,6 +40,7 @@ pub use order::{Rank, ranks};
 pub use quota_sets::{Counter, Counters};
 pub use suspend::interventions;
 pub use vms::{Applicant, Fitness, Tenant, place_vm};
+pub use waiting::{Waiting, why_waiting};
 
 use crate::config::DISPATCH_MAX;
 use crate::config::settings::{Member, Settings};
@@ -76,6 +78,8 @@ pub struct Host {
     pub virtualization: Option<crate::config::machines::Virtualization>,
     /// Where other hosts reach it.
     pub address: Option<std::net::Ipv4Addr>,
+    /// Its CPUs, GPUs and scratch space.
+    pub hardware: crate::hardware::Hardware,
 }
 
 /// The Unix groups of each uid that the user database knows.
@@ -96,6 +100,8 @@ pub struct World<'a> {
     pub groups: &'a Groups,
     /// The present time, in milliseconds since 1970.
     pub now_ms: i64,
+    /// Below version 5, no record gets a field that release 0.3.0 lacks.
+    pub cluster_version: u16,
 }
 
 impl<'a> World<'a> {
@@ -319,7 +325,7 @@ impl<'a> Pass<'a> {
         let task = job.new.tasks().task(index);
         let key = RunKey { job: job.new.id, task, run: job.attempts.get(&task).map_or(1, |last| last + 1) };
         let (host, slots) = (allocation.shares[0].host.clone(), allocation.slots());
-        self.records.push(Record::Dispatched { key, host, allocation, at_ms, delivery: Delivery::Assigned });
+        self.records.push(Record::Dispatched { key, host, allocation, at_ms, delivery: Delivery::Offered });
         slots
     }
 }

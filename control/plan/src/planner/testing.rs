@@ -53,7 +53,15 @@ impl Bench {
     /// The planner's input.
     pub fn world(&self) -> World<'_> {
         let Bench { queue, settings, hosts, vms, groups, now_ms, .. } = self;
-        World { queue, settings, hosts, vms, groups, now_ms: *now_ms }
+        World {
+            queue,
+            settings,
+            hosts,
+            vms,
+            groups,
+            now_ms: *now_ms,
+            cluster_version: files::version::PROGRAM,
+        }
     }
 
     /// Applies a record, and panics if it contradicts the queue.
@@ -162,6 +170,8 @@ pub fn job(id: u64, uid: u32, owner: &str) -> NewJob {
         notes: Default::default(),
         overrides: None,
         slurm: None,
+        first_task_number: None,
+        has_dialect: false,
     }
 }
 
