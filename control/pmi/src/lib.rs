@@ -112,6 +112,9 @@ pub struct Hub;
 
 #[allow(missing_docs)]
 impl Hub {
+    pub fn task_ended(&mut self, _rank: u32, _code: i32) -> Vec<Action> {
+        Vec::new()
+    }
     pub fn new(_plan: &Plan) -> Hub {
         Hub
     }
@@ -123,4 +126,9 @@ impl Hub {
 /// The process that loads libpmix.
 pub fn main() -> ExitCode {
     ExitCode::FAILURE
+}
+
+/// Whether a variable connects a process to a step.
+pub fn is_task_variable(name: &str) -> bool {
+    name.starts_with("PMI_")
 }
