@@ -1,4 +1,4 @@
-//! Unchanged workflow tools, Open MPI and logrotate on a stock cluster, and `qrsh` between two mounts.
+//! Unchanged workflow tools, MPI, PyTorch and logrotate on a stock cluster, and `qrsh` between two mounts.
 //!
 //! The hosts are network namespaces with no route out. The workloads are in `tests/clients`.
 
@@ -146,21 +146,54 @@ fn open_mpi_runs_a_program_on_two_hosts() -> Result<()> {
 }
 
 #[test]
-fn open_mpi_runs_on_two_hosts_in_a_slurm_job_and_under_salloc() -> Result<()> {
+fn mpi_runs_on_two_hosts_under_srun_and_under_its_own_launchers() -> Result<()> {
+    const SUM: &str = "sum 6, 2 here, on node0 node0 node1 node1";
     let fleet = start(2, &[0, 1])?;
-    let mpirun = format!(
-        "mpirun --allow-run-as-root --bind-to none --mca btl tcp,self /usr/bin/python3 {WORKLOADS}/with_mpi.py"
-    );
+    let node = &fleet.nodes[1];
+    node.sh(&format!("for name in mpich openmpi; do mpicc.$name -o $name {WORKLOADS}/ranks.c; done"))?;
+    // The test's hosts share one kernel, so UCX must use no shared memory between them.
+    let run = |script: &str| {
+        let settings = "UCX_TLS=tcp,self OMPI_MCA_pml=ob1 OMPI_MCA_btl=tcp,vader,self";
+        node.script(&format!("export {settings}; {script}")).limit(WORKLOAD_LIMIT).ok()
+    };
+    let mpi4py = format!("/usr/bin/python3 {WORKLOADS}/with_mpi.py");
+    let mpirun = format!("mpirun.openmpi --allow-run-as-root --bind-to none {mpi4py}");
+    let job = |options: &str, script: &str| {
+        format!("sbatch -W -o out {options} --wrap '{script}' >&2 || true; cat out")
+    };
+    let failures = "for name in mpich openmpi; do for how in abort crash; do srun ./$name $how >/dev/null 2>&1; echo $?; done; done";
     for (script, expected) in [
-        (
-            format!("sbatch -W -o out -N2 -n3 --wrap '{mpirun}' >&2 || true; cat out"),
-            "sum 3 on node0 node0 node1",
-        ),
+        ("srun -N2 -n4 ./mpich".to_owned(), SUM),
+        ("srun -N2 -n4 ./openmpi".to_owned(), SUM),
+        (job("-N2 -n4", "srun --mpi=pmi2 ./mpich"), SUM),
+        (job("-N2 -n4", "srun --mpi=pmix ./openmpi"), SUM),
+        (job("-N2 -n4", failures), "42\n137\n42\n137"),
+        (job("-N2 -n3", &format!("srun {mpi4py}")), "sum 3 on node0 node0 node1"),
+        // Hydra's daemons connect to the launcher's host by name, and the test's hosts have only addresses.
+        (job("-N2 -n4", "mpiexec.hydra -iface eth0 ./mpich"), SUM),
+        (job("-N2 -n3", &mpirun), "sum 3 on node0 node0 node1"),
         (format!("salloc -N2 {mpirun}"), "sum 1 on node0 node1"),
     ] {
-        let done = fleet.nodes[1].script(&script).limit(WORKLOAD_LIMIT).ok()?;
-        ensure!(done.text().ends_with(expected), "{}\n{}", done.text(), done.error_text());
+        let done = run(&script)?;
+        ensure!(done.text().ends_with(expected), "{script}\n{}\n{}", done.text(), done.error_text());
     }
+    fleet.drain(0)?;
+    ensure!(fleet.accounts(0)?.iter().all(|account| account.succeeded));
+    fleet.finish()
+}
+
+#[test]
+fn torchrun_sums_a_tensor_over_two_hosts() -> Result<()> {
+    let fleet = start(2, &[0, 1])?;
+    let script =
+        format!("sbatch -W -o out {WORKLOADS}/with_torch.sh {WORKLOADS}/with_torch.py >&2 || true; cat out");
+    let done = fleet.nodes[1].script(&script).limit(WORKLOAD_LIMIT).ok()?;
+    ensure!(
+        done.text().contains("sum [6, 4] on node0 node0 node1 node1"),
+        "{}\n{}",
+        done.text(),
+        done.error_text()
+    );
     fleet.drain(0)?;
     ensure!(fleet.accounts(0)?.iter().all(|account| account.succeeded));
     fleet.finish()
