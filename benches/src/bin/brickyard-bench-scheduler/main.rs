@@ -1,6 +1,7 @@
 //! The scheduler beside Grid Engine, and with large queues: planning passes, `qstat`, Slurm's commands, and the master's memory.
 
 mod monitoring;
+mod mpi;
 mod peers;
 mod slurm;
 
@@ -32,7 +33,10 @@ struct Options {
     /// Measure only Slurm's commands
     #[arg(long)]
     slurm: bool,
-    /// Compare with Grid Engine first, with the scripts in this directory (tests/schedulers); needs root
+    /// Compare only the start of MPI programs
+    #[arg(long, requires = "compare")]
+    mpi: bool,
+    /// Compare with Grid Engine and Slurm first, with the scripts in this directory (tests/schedulers); needs root
     #[arg(long, value_name = "DIR")]
     compare: Option<PathBuf>,
     /// The jobs that wait in that comparison; a tenth of them make each rate
@@ -41,6 +45,9 @@ struct Options {
     /// Measure only this scheduler of the comparison, on its made-up host
     #[arg(long, hide = true)]
     side: Option<peers::Side>,
+    /// Measure only this scheduler's start of MPI programs, on its made-up hosts
+    #[arg(long, hide = true)]
+    mpi_side: Option<mpi::Side>,
 }
 
 /// A role of the program. It is stopped in good order when this is dropped.
@@ -139,7 +146,14 @@ fn main() -> Result<()> {
     if let Some(side) = options.side {
         return peers::measure(&options, side);
     }
+    if let Some(side) = options.mpi_side {
+        return mpi::measure(&options, side);
+    }
     if let Some(scripts) = &options.compare {
+        mpi::compare(&options, scripts)?;
+        if options.mpi {
+            return Ok(());
+        }
         peers::compare(&options, scripts)?;
     }
     let (_up, mount) = options.mount_with(&options.dir, &[])?;

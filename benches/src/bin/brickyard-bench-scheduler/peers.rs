@@ -26,7 +26,7 @@ const CLIENTS: usize = 8;
 /// The longest wait for one job or one daemon.
 const STEP_WITHIN: Duration = Duration::from_secs(60);
 /// The clusters' own network has nothing else on it.
-const ADDRESS: &str = "127.0.0.1:7000";
+pub const ADDRESS: &str = "127.0.0.1:7000";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Side {
@@ -44,7 +44,7 @@ struct Scheduler<'a> {
     runs: usize,
 }
 
-fn wait_until(what: &str, pause: Duration, mut is_done: impl FnMut() -> Result<bool>) -> Result<()> {
+pub fn wait_until(what: &str, pause: Duration, mut is_done: impl FnMut() -> Result<bool>) -> Result<()> {
     let begun = Instant::now();
     while !is_done()? {
         ensure!(begun.elapsed() < STEP_WITHIN, "not in {STEP_WITHIN:?}: {what}");
@@ -53,7 +53,7 @@ fn wait_until(what: &str, pause: Duration, mut is_done: impl FnMut() -> Result<b
     Ok(())
 }
 
-fn median(mut samples: Vec<f64>) -> f64 {
+pub fn median(mut samples: Vec<f64>) -> f64 {
     samples.sort_by(f64::total_cmp);
     samples[samples.len() / 2]
 }
@@ -148,21 +148,22 @@ impl Scheduler<'_> {
     }
 }
 
+/// Gives a host a `class=ha` mount of the cluster in `dir`, and returns its control directory.
+pub fn mount(options: &Options, dir: &Path, host: &str) -> Result<PathBuf> {
+    let at = dir.join(host);
+    let credential = dir.join("data/admin.cred");
+    std::fs::create_dir(&at)?;
+    let settings = format!("class=ha,host={host},cred={},log={}.log", credential.display(), at.display());
+    let mut command = options.command(&["mount", &format!("{ADDRESS}:/")]);
+    ensure!(command.arg(&at).args(["-o", &settings]).stdout(Stdio::null()).status()?.success(), "no mount");
+    Ok(at.join(".cluster"))
+}
+
 /// Master and agent have a `class=ha` mount each. The commands use the master's.
 fn measure_brickyard(options: &Options, dir: &Path) -> Result<[f64; 6]> {
     let _up = options.mount_with(dir, &["--listen", ADDRESS, "--no-dashboard"])?;
-    let mount = |host: &str| {
-        let (at, credential) = (dir.join(host), dir.join("data/admin.cred"));
-        std::fs::create_dir(&at)?;
-        let settings = format!("class=ha,host={host},cred={},log={}.log", credential.display(), at.display());
-        let mut command = options.command(&["mount", &format!("{ADDRESS}:/")]);
-        ensure!(
-            command.arg(&at).args(["-o", &settings]).stdout(Stdio::null()).status()?.success(),
-            "no mount"
-        );
-        anyhow::Ok(at.join(".cluster"))
-    };
-    let (root, agents_root) = (mount("master")?, mount("agent")?);
+    let root = mount(options, dir, "master")?;
+    let agents_root = mount(options, dir, "agent")?;
     let pause = Duration::from_millis(50);
     let _master = Role(options.command(&["master", "--root"]).arg(&root).stdout(Stdio::null()).spawn()?);
     wait_until("the master is active", pause, || Ok(root.join("master/active").exists()))?;
