@@ -17,7 +17,6 @@
 //! hosts/HOST/lock          0600: the guarded lock of the host's agent
 //! hosts/HOST/usage         what its runs have used so far: see `queue::usage`
 //! hosts/HOST/assign/       runs: the mailbox; ping: send a heartbeat                     (from the master)
-//!                          below cluster version 4: RUN: run this; RUN.kill, .evict, .suspend
 //!                          RUN.lock: the guarded lock of a rerunnable run                (from its shepherd)
 //! status/HOST              what the host has, and its heartbeat; replaced by rename
 //! metrics/                 see `monitor`
@@ -27,12 +26,12 @@
 //! machines/, hosts/HOST/vms/  see `vm::state` and `vm::messages`
 //! streams/                 1777: see `ha::stream`
 //! steps/                   1777: see `queue::steps`
-//! jobs/reports/            UNIQUE@HOST.batch; below version 4 RUN@HOST.started, .ended   (to the master)
+//! jobs/reports/            UNIQUE@HOST.batch                                             (to the master)
 //! jobs/ids/                1777: one file for each claimed job number, with the submission; owned by the submitter
 //! jobs/keys/               1777: UID/key, with which that user signs submissions
 //! jobs/closed/             ranges, and an empty directory for each other number that no new claim may take
 //! jobs/first-id            numbers below this are used up
-//! jobs/incoming/           1777: cmd.UNIQUE commands, and job.ID below cluster version 4; each with its proof
+//! jobs/incoming/           1777: cmd.UNIQUE commands, each with its proof
 //! jobs/rejected/           the incoming files that the master has rejected
 //! jobs/journal/TERM.PART   append-only log of the active master
 //! jobs/state               snapshot of the queue, replaced by rename
@@ -86,6 +85,18 @@ mod tests {
         assert_eq!(layout.cluster_id().unwrap(), id);
         assert_eq!(mode(layout.incoming()), 0o1777);
         assert_eq!(std::fs::read(layout.config().join("queues.toml")).unwrap(), b"# mine\n");
+    }
+
+    #[test]
+    fn the_stock_settings_are_valid_at_each_cluster_version() {
+        for cluster_version in [3, 4, 5] {
+            let dir = tempfile::tempdir().unwrap();
+            files::version::simulate(dir.path(), cluster_version).unwrap();
+            init(dir.path()).unwrap();
+            let in_force = plan::config::settings::InForce::load(&Layout::new(dir.path())).unwrap();
+            assert!(in_force.mistake.is_none(), "{:?}", in_force.mistake);
+            assert_eq!(in_force.settings.policy.find_gpus, cluster_version == 5);
+        }
     }
 
     #[test]

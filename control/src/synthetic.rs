@@ -126,6 +126,7 @@ pub fn fill_and_start(root: &Path, jobs: u64) -> Result<()> {
             vms: &[],
             groups: &groups,
             now_ms: now_ms(),
+            cluster_version: files::version::PROGRAM,
         });
         records.iter().try_for_each(|record| apply(&mut queue, record))?;
         if !records.iter().any(|record| matches!(record, Record::Dispatched { .. })) {
@@ -154,6 +155,7 @@ pub fn time_passes(root: &Path, jobs: u64, hosts: u32) -> Result<Vec<Duration>> 
             vms: &[],
             groups: &groups,
             now_ms: now_ms(),
+            cluster_version: files::version::PROGRAM,
         };
         let records = planner::plan(world);
         times.push(begun.elapsed());

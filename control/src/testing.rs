@@ -2,9 +2,10 @@
 #![allow(clippy::unwrap_used)]
 
 use files::disk::Disk;
-use files::drop_box;
 use files::layout::Layout;
+use files::sealed::{self, Kind};
 use files::user_key::UserKey;
+use files::{drop_box, version};
 use plan::JobId;
 use queue::claims;
 use queue::paths::QueuePaths;
@@ -15,14 +16,22 @@ pub(crate) fn cluster() -> (tempfile::TempDir, Layout) {
     let dir = tempfile::tempdir().unwrap();
     crate::init(dir.path()).unwrap();
     let layout = Layout::new(dir.path());
-    // Some tests lower the cluster version, at which this file does not exist.
-    std::fs::remove_file(layout.config().join(plan::config::compatibility::FILE)).unwrap();
+    // Some tests lower the cluster version, at which the stock file of version 5 is refused.
+    files::publish(&layout.config().join(plan::config::policy::FILE), b"", 0o644).unwrap();
+    files::saved::mark(&layout.config().join(plan::config::policy::FILE), b"");
     (dir, layout)
 }
 
 /// A signed submission.
 pub(crate) fn signed(layout: &Layout, spec: &Spec) -> Vec<u8> {
-    submission::encode_signed(spec, b"true\n", &UserKey::own(&layout.keys()).unwrap()).unwrap()
+    let key = UserKey::own(&layout.keys()).unwrap();
+    submission::encode(spec, b"true\n", &key, version::of_cluster(layout.root()).unwrap()).unwrap()
+}
+
+/// A submission of release 0.2.0, which has no signature.
+pub(crate) fn unsigned(id: u64) -> Vec<u8> {
+    let content = format!("{}\ntrue\n", serde_json::to_string(&spec(id)).unwrap());
+    sealed::seal(Kind { name: "submission", version: 2 }, content.as_bytes())
 }
 
 /// Submits a script as `qsub` does.
@@ -32,10 +41,10 @@ pub(crate) fn submit(layout: &Layout) -> JobId {
     claim.id
 }
 
-/// Submits a script as `qsub` does below cluster version 4, but syncs nothing.
+/// Submits a script as the `qsub` of release 0.3.0 does below cluster version 4, but syncs nothing.
 pub(crate) fn submit_unsigned(layout: &Layout) -> JobId {
-    let id = claims::claim(layout).unwrap();
-    let bytes = submission::encode(&spec(id.0), b"true\n").unwrap();
+    let id = claims::Claim::new(layout).unwrap().id;
+    let bytes = unsigned(id.0);
     assert!(drop_box::publish(&Disk::default(), &layout.submitted(id), &bytes, |_| Ok(())).unwrap());
     id
 }

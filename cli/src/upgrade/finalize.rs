@@ -16,13 +16,10 @@ use wire::version::PROTOCOL_VERSION;
 use super::listing::{Entry, Kind, Listing, RootOption};
 use super::versions;
 use crate::connect::connection::{Admin, ClusterOptions};
-use crate::term::show::plain;
 
 /// How long a new leader may need to hear from every brick and mount.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How long the active master may need to notice the new version.
-const MASTER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Options of `brickyard upgrade finalize`.
 #[derive(Debug, Clone, Args)]
@@ -70,24 +67,7 @@ pub async fn finalize(admin: &Admin, root: Option<&Path>, force: bool) -> Result
     );
     let evicted =
         seen.into_iter().filter(|entry| force && entry.kind == Kind::Mount && entry.blocks()).collect();
-    if let Some(root) = &before.root {
-        shut_out_old_masters(root);
-    }
     Ok(Finalized { before, after: after.cluster, evicted })
-}
-
-/// The version has risen by now, so a failure is only a warning.
-fn shut_out_old_masters(root: &Path) {
-    let why = match control::master::shut_out_old_masters(root, MASTER_TIMEOUT) {
-        Ok(true) => return,
-        Ok(false) => "jobs/first-id still has its old format".to_owned(),
-        Err(error) => error.to_string(),
-    };
-    eprintln!(
-        "brickyard: a master of 0.2.0 can still be active, and it does not check who has sent a request: {}. Restart \
-         every master with the new program",
-        plain(&why)
-    );
 }
 
 impl Finalized {

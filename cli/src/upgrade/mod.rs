@@ -5,6 +5,7 @@ mod listing;
 mod mount;
 mod run;
 mod status;
+mod too_old;
 mod versions;
 
 use std::process::ExitCode;
@@ -22,8 +23,8 @@ pub enum Command {
     /// Install this program on the nodes, and replace their processes in a safe order
     ///
     /// The namespace servers restart first, then the bricks, one machine at a time. Then the mounts hand over, and the
-    /// masters, agents and node daemons restart. A mount of 0.2.0 is unmounted once its node has no jobs and no VMs. The
-    /// command stops at the first failure, and skips what is done when you run it again.
+    /// masters, agents and node daemons restart. The command stops at the first failure, and skips what is done when you run
+    /// it again. It refuses a cluster whose version is older than that of the previous release.
     Run(run::Options),
     /// Replace the process of a mount on this machine with the installed program
     ///

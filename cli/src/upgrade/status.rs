@@ -7,7 +7,7 @@ use wire::meta::Versions;
 use wire::version::PROTOCOL_VERSION;
 
 use super::listing::{Entry, Kind, Listing, RootOption};
-use super::versions;
+use super::{too_old, versions};
 use crate::connect::connection::{Admin, ClusterOptions};
 use crate::term::show::{Table, counted};
 
@@ -25,6 +25,9 @@ pub async fn run(options: &Options) -> Result<()> {
     let admin = Admin::of(&options.cluster)?;
     let versions = versions::fetch(&admin).await?;
     let listing = Listing::complete(&admin, &versions, options.control.root.as_deref()).await?;
+    if let Some(Err(obstacle)) = listing.root.as_deref().map(too_old::check_runs) {
+        eprintln!("brickyard: {obstacle}");
+    }
     if options.cluster.json {
         let (images, processes): (Vec<_>, Vec<_>) =
             listing.entries.iter().partition(|entry| entry.kind == Kind::Image);

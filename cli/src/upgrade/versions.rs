@@ -7,6 +7,7 @@ use wire::net::{CallError, Endpoint, Service};
 use wire::status::Status;
 use wire::version::{Added, PROTOCOL_VERSION, release_of};
 
+use super::too_old::OFFLINE;
 use crate::connect::connection::Admin;
 use crate::term::show::plain;
 
@@ -24,13 +25,13 @@ pub fn has_old_leader(versions: &Versions) -> bool {
         .any(|entry| matches!(entry.process, Process::Namespace { leads: true, .. }))
 }
 
-/// Sends a request to the leader. A leader of 0.2.0 does nothing, and this asks the servers for their versions instead.
+/// Sends a request to the leader.
 pub async fn request(admin: &Admin, request: UpgradeRequest) -> Result<Versions> {
     match admin.cluster(ClusterRequest::Upgrade(Added(request))).await {
         Ok(ClusterReply::Versions(Added(versions))) => Ok(versions),
         Ok(other) => bail!("unexpected reply from the namespace: {other:?}"),
         Err(error) if error.downcast_ref().and_then(CallError::status) == Some(Status::Malformed) => {
-            ask_servers(admin).await
+            bail!("the namespace's leader runs 0.2.0: {OFFLINE}")
         }
         Err(error) => Err(error),
     }

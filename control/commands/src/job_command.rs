@@ -147,7 +147,11 @@ impl Changes {
         self.say(answer);
     }
 
-    pub fn attempt(&mut self, command: Command) -> Result<(), Refusal> {
+    pub fn attempt(&mut self, mut command: Command) -> Result<(), Refusal> {
+        if let Command::Alter(new) = &mut command {
+            queue::formats::fit_to_cluster(&self.view.layout, new)
+                .map_err(|error| Refusal::Invalid(error.to_string()))?;
+        }
         self.view.foresee(&command, &self.actor).map(|()| self.commands.push(command))
     }
 

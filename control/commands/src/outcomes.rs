@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use files::version;
 use plan::admission::{Rejection, Subject};
 use plan::dependency::Outcome;
 use plan::{JobId, NewJob};
@@ -37,7 +36,6 @@ pub(crate) fn note(view: &View, new: &mut NewJob) -> Result<Result<(), Rejection
     if let Some(fault) = new.waits.fault() {
         return reject(fault);
     }
-    version::require(view.layout.root(), version::SCHEDULER, "a dependency on the outcome of a job")?;
     let list = &mut new.waits.conditions.list;
     let wanted =
         list.iter().filter(|dependency| dependency.kind.needs_outcome()).map(|dependency| dependency.job);

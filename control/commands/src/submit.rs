@@ -4,7 +4,6 @@
 //! needs to be running.
 
 use std::collections::BTreeSet;
-use std::fs::File;
 use std::io::Write;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::time::Duration;
@@ -15,7 +14,7 @@ use files::layout::Layout;
 use files::user_key::UserKey;
 use files::users::{self, Person};
 use files::watch::POLL;
-use files::{At, drop_box, names, rollback, version};
+use files::{At, names, rollback, version};
 use plan::admission::{Rejection, Subject};
 use plan::config::settings::Settings;
 use plan::ids::plain_number;
@@ -27,7 +26,7 @@ use queue::limits::SUBMISSION_MAX;
 use queue::paths::QueuePaths;
 use queue::submission::{self, Origin, Spec};
 use queue::view::View;
-use queue::{claims, recover};
+use queue::{formats, recover};
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::options::{Options, Validation};
@@ -37,7 +36,7 @@ use crate::{Failure, UNABLE, exported, find, outcomes, request, view, warn};
 const CLAIM_USE_MAX_S: i64 = 600;
 /// How long a submission waits for the rebuild after a rollback of the namespace.
 const REBUILD_WITHIN: Duration = Duration::from_secs(30);
-/// The most job numbers to try. An attempt fails if the host stalls after the claim, or if the file name is taken.
+/// The most job numbers to try. An attempt fails if the host stalls after the claim.
 const CLAIMS_MAX: u32 = 100;
 /// Grid Engine's exit code for a user who has too many jobs.
 pub(crate) const TOO_MANY_JOBS: u8 = 25;
@@ -123,7 +122,7 @@ impl Submitter {
         spec.apply(&request::overrides(options, &self.here));
         request::apply_to_submission(options, spec, &self.settings);
         if options.snapshot {
-            version::require(self.layout.root(), version::SCHEDULER, "-snapshot")?;
+            version::require(self.layout.root(), version::SNAPSHOTS, "-snapshot")?;
             spec.snapshot = Some(JobSnapshot::of(spec.cwd.as_ref().unwrap_or(&self.here)).map_err(unable)?);
         }
         let mut new = self.job(spec);
@@ -137,6 +136,7 @@ impl Submitter {
             checked = outcomes::note(view, &mut new)?;
         }
         if checked.is_ok() {
+            formats::fit_to_cluster(&self.layout, &mut new)?;
             checked = view::admit(&self.layout, &self.settings, &new, &self.me)?;
         }
         if checked.is_err() {
@@ -170,6 +170,10 @@ impl Submitter {
 
     /// Gives the job its number, and stores it.
     pub fn submit(&self, spec: &mut Spec, script: &[u8]) -> Result<(), Failure> {
+        // A caller may have changed the job since its check.
+        let mut new = self.job(spec);
+        formats::fit_to_cluster(&self.layout, &mut new)?;
+        spec.take_over(&new);
         // Refusing before the claim uses up no number. Asking again after it counts concurrent submissions.
         self.check_limit(JobId(u64::MAX))?;
         let within_limit = |id: JobId| {
@@ -242,30 +246,11 @@ fn void_claim(layout: &Layout, id: JobId) -> Result<(), Failure> {
     Ok(std::fs::set_permissions(&claim, PermissionsExt::from_mode(VOID_CLAIM_MODE)).at("give up", &claim)?)
 }
 
-/// The user's key. `None` while the master may be one of release 0.2.0, which neither makes nor reads that directory.
-fn own_key(layout: &Layout) -> Result<Option<UserKey>, Failure> {
-    if !version::allows(layout.root(), version::SCHEDULER)? {
-        return Ok(None);
-    }
-    Ok(disk::optional(UserKey::own(&layout.keys()))?)
-}
-
-/// Hands in a submission beside its claim, as such a master needs it. False if another user has taken its name.
-fn publish_unsigned(layout: &Layout, id: JobId, bytes: &[u8]) -> Result<bool, Failure> {
-    // The claim must be durable before the submission can be seen; both are made so at the same time.
-    let sync = |file: &File| {
-        std::thread::scope(|scope| {
-            let claim = scope.spawn(|| File::open(layout.ids())?.sync_all());
-            file.sync_all()?;
-            claim.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        })
-    };
-    let disk = Disk::default();
-    if !drop_box::publish(&disk, &layout.submitted(id), bytes, sync)? {
-        return void_claim(layout, id).map(|()| false);
-    }
-    disk.sync_dir(&layout.incoming())?;
-    Ok(true)
+/// The user's key. A control directory of release 0.2.0 has no place for it before a newer master has started.
+fn own_key(layout: &Layout) -> Result<UserKey, Failure> {
+    disk::optional(UserKey::own(&layout.keys()))?.ok_or_else(|| {
+        Failure::new(format!("{} is missing: start a master of this release first", layout.keys().display()))
+    })
 }
 
 /// `within_limit` is asked once the job has its number.
@@ -280,16 +265,13 @@ fn store(
     let key = own_key(layout)?;
     for _ in 0..CLAIMS_MAX {
         let begin = boot_seconds();
-        let claim = key.as_ref().map(|_| Claim::new(layout)).transpose()?;
-        spec.id = claim.as_ref().map_or_else(|| claims::claim(layout), |claim| Ok(claim.id))?;
+        let claim = Claim::new(layout)?;
+        spec.id = claim.id;
         within_limit(spec.id)?;
         if let Some(Err(error)) = spec.snapshot.as_mut().map(|snapshot| snapshot.take(spec.id)) {
             return void_claim(layout, spec.id).and(Err(error.into()));
         }
-        let bytes = match &key {
-            Some(key) => submission::encode_signed(spec, script, key)?,
-            None => submission::encode(spec, script)?,
-        };
+        let bytes = submission::encode(spec, script, &key, version::of_cluster(layout.root())?)?;
         if bytes.len() as u64 > SUBMISSION_MAX {
             return Err(Failure::new(format!(
                 "script, arguments and environment have more than {} MiB",
@@ -299,11 +281,7 @@ fn store(
         if boot_seconds() - begin > CLAIM_USE_MAX_S {
             continue;
         }
-        match claim {
-            Some(claim) => claim.fill(&Disk::default(), layout, &bytes)?,
-            None if publish_unsigned(layout, spec.id, &bytes)? => {}
-            None => continue,
-        }
+        claim.fill(&Disk::default(), layout, &bytes)?;
         if rollback::count(layout.root())? != rollbacks {
             return Err(Failure::new(
                 "the namespace was rolled back during the submission: submit the job again",
@@ -317,10 +295,7 @@ fn store(
         }
         return Ok(());
     }
-    Err(Failure::new(format!(
-        "none of {CLAIMS_MAX} job numbers could be used: this host keeps stalling, or {} is full of other users' files",
-        layout.incoming().display()
-    )))
+    Err(Failure::new(format!("none of {CLAIMS_MAX} job numbers could be used: this host keeps stalling")))
 }
 
 pub(crate) fn announce(spec: &Spec, terse: bool) -> Result<(), Failure> {

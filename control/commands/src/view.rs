@@ -6,7 +6,6 @@ use files::layout::Layout;
 use files::users::{self, Person};
 use plan::NewJob;
 use plan::admission::{self, Rejection, Subject};
-use plan::config::gates;
 use plan::config::resources::IMAGE;
 use plan::config::settings::{InForce, Member, Settings};
 use queue::view::{View, host_names};
@@ -40,12 +39,6 @@ pub(crate) fn admit(
             text: format!("job rejected: {error}"),
             subject: Subject::Other(IMAGE.into()),
         }));
-    }
-    match gates::check_resources(layout, settings, new.request.hard.keys().chain(new.request.soft.keys())) {
-        Err(files::Error::Refused(text)) => {
-            return Ok(Err(Rejection { text, subject: Subject::Other("-l".into()) }));
-        }
-        other => other?,
     }
     let groups = if settings.access_lists.is_empty() { Vec::new() } else { users::groups_of(owner)? };
     let hosts =

@@ -9,10 +9,10 @@
 //! |---|---|
 //! | a VM, a cluster, an image | the directory itself, opened as a [`UserDir`](crate::user_dir::UserDir) |
 //! | a command, a VM request | an empty directory, named after the hash of the file's name and content |
-//! | a submission | a signature by the [key](crate::user_key) in such a directory. Below cluster version 4, as for a command. |
+//! | a submission | a signature by the [key](crate::user_key) in such a directory. |
 //!
 //! The commands of release 0.2.0 make no proof. A control directory accepts their files until the master calls
-//! [`Layout::require_proofs`], after the upgrade is finalized. The daemons of that release take a proof for an unfinished file.
+//! [`Layout::require_proofs`], once it has taken those that waited at its first start.
 //!
 //! 1. A file of another user is not that user's request (`a_borrowed_file_is_refused`).
 //! 2. A proof holds for one name and one content, until the daemon removes it (`a_proof_holds_for_one_request`).
@@ -122,11 +122,7 @@ impl Request {
     /// # Errors
     /// [`Error::Format`] if nothing proves that the file's owner has sent it, and as for [`disk::read_bounded`].
     pub fn read(layout: &Layout, path: &Path, max: u64) -> Result<Request> {
-        Request::authenticate(layout, path, disk::read_bounded(path, max)?)
-    }
-
-    /// The same for a file that was published at `path`, and has been read already.
-    pub fn authenticate(layout: &Layout, path: &Path, file: Found) -> Result<Request> {
+        let file = disk::read_bounded(path, max)?;
         let proof = proof_path(path, &file.bytes);
         let is_proof = |dir: Metadata| is_proof_of(&dir, file.uid);
         if disk::optional(proof.symlink_metadata().at("stat", &proof))?.is_some_and(is_proof) {

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use rustix::fs::{Mode, OFlags};
 
 use crate::disk::{self, Disk};
-use crate::{At, Error, Result, version};
+use crate::{At, Error, Result};
 
 /// The mode of a directory in which all users may create files, and remove only their own.
 pub const DROP_BOX: u32 = 0o1777;
@@ -144,7 +144,7 @@ pub fn create(root: &Path, parts: &[Part]) -> Result<()> {
         make(&disk, &dir, OURS, false)?;
     }
     // An existing directory may hold requests of release 0.2.0. Its master takes those first.
-    if !exists(&layout.id())? && version::allows(root, version::PROOFS)? {
+    if !exists(&layout.id())? {
         layout.require_proofs()?;
     }
     parts.iter().try_for_each(|part| part(&disk, &layout))?;
@@ -212,12 +212,9 @@ mod tests {
     }
 
     #[test]
-    fn a_new_directory_requires_proofs_only_if_the_cluster_version_does() {
-        for (cluster, expected) in [(3, false), (4, true)] {
-            let dir = tempfile::tempdir().unwrap();
-            version::simulate(dir.path(), cluster).unwrap();
-            create(dir.path(), &[]).unwrap();
-            assert_eq!(Layout::new(dir.path()).requires_proofs().unwrap(), expected);
-        }
+    fn a_new_directory_requires_proofs() {
+        let dir = tempfile::tempdir().unwrap();
+        create(dir.path(), &[]).unwrap();
+        assert!(Layout::new(dir.path()).requires_proofs().unwrap());
     }
 }

@@ -34,15 +34,6 @@ pub struct Kind {
     pub version: u32,
 }
 
-impl Kind {
-    /// The kind to write in a cluster of this version. Below [`version::SCHEDULER`](crate::version::SCHEDULER) it has the
-    /// version `released`, which release 0.2.0 reads.
-    #[must_use]
-    pub fn in_cluster(self, cluster: u16, released: u32) -> Kind {
-        if cluster >= crate::version::SCHEDULER { self } else { Kind { version: released, ..self } }
-    }
-}
-
 /// Wraps content.
 pub fn seal(kind: Kind, content: &[u8]) -> Vec<u8> {
     let mut out =

@@ -17,25 +17,13 @@ use crate::{At, Error, Result, shown};
 
 /// The protocol version of this program. The crate `cli` checks that it equals the one in `wire`.
 pub const PROGRAM: u16 = 5;
+/// The version of the previous release. The scheduler writes its formats at any lower cluster version too.
+pub const PREVIOUS: u16 = 4;
 /// The version of a mount, a daemon or a system image that states none. Release 0.2.0 states none.
 pub const UNSTATED: u16 = 3;
 
-/// Every request needs a proof of its sender, and `jobs/first-id` has format 2.
-pub const PROOFS: u16 = 4;
-/// A host's heartbeat can be an extended attribute of its status file.
-pub const STATUS_ATTRIBUTE: u16 = 4;
-/// Format 4 of the scheduler's files: its messages, and every field or variant that release 0.2.0 would misread.
-pub const SCHEDULER: u16 = 4;
-/// The limits `memorylocked`, `descriptors`, `maxproc` and `locks`.
-pub const LOGIN_LIMITS: u16 = 4;
-/// The units `B`, `K` and `P` in `machines.toml`.
-pub const ALL_SIZE_UNITS: u16 = 4;
-/// A node's disk may have a name of more than 32 characters, or with punctuation.
-pub const LONG_DISK_NAMES: u16 = 4;
-/// Format 2 of a group of nodes, which has a disk class.
-pub const DISK_CLASSES: u16 = 4;
-/// Format 2 of the files of VMs and images.
-pub const VMS: u16 = 4;
+/// The filesystem has snapshots.
+pub const SNAPSHOTS: u16 = 4;
 /// Format 5 of submissions, commands, the journal and the snapshot, and the settings that release 0.3.0 does not know.
 pub const SCHEDULER_5: u16 = 5;
 

@@ -2,7 +2,7 @@
 //!
 //! `jobs/ids/` has mode 1777. A submitter claims a number by creating the file of that name exclusively, so exactly one
 //! submitter succeeds, and it owns the file. The claim stays until the number is durably used, so no crash lets a number
-//! be allocated twice. From cluster version 4 on, the submitter then writes the submission into that file.
+//! be allocated twice. The submitter then writes the submission into that file.
 //!
 //! Only the holder of the master's lock writes `jobs/first-id`. All numbers below it are used: the journal records them as accepted, or as
 //! abandoned because the claim was older than an hour. The master removes only claims below it, which keeps the directory
@@ -10,8 +10,8 @@
 //! again after creating its claim, and retries if its number is lower.
 //!
 //! A user can remove their own claim. So the master closes a number in `jobs/closed/` before it uses it, and only then
-//! reads the claim. A submitter looks there after creating its claim, so at least one of the two sees the other. From
-//! cluster version 4 on, the message `closed/ranges` closes all numbers of a round at once, and repeats `first-id`. A
+//! reads the claim. A submitter looks there after creating its claim, so at least one of the two sees the other. The
+//! message `closed/ranges` closes all numbers of a round at once, and repeats `first-id`. A
 //! number that does not fit into it is closed by an empty directory.
 //!
 //! A hostile user can fill the disk, and can claim numbers. Other submitters skip those in logarithmic time, and the
@@ -20,7 +20,7 @@
 //!
 //! 1. Concurrent claimers get different numbers. `claimers_at_the_same_time_get_different_numbers`
 //! 2. A number that is closed or below `first-id` is never claimed. `a_used_up_number_is_never_claimed_again`,
-//!    `closed_numbers_and_taken_names_are_stepped_over`
+//!    `closed_numbers_are_stepped_over`
 //! 3. A few claims cannot use up the window. `claims_on_every_probe_do_not_end_the_search`
 //! 4. Scattered numbers close no number between them. `scattered_numbers_are_closed_exactly`
 
@@ -34,7 +34,7 @@ use files::disk::{self, Disk};
 use files::drop_box::{self, Request};
 use files::layout::{Layout, exists};
 use files::sealed::{self, Kind};
-use files::{At, Error, Result, message, shown, version};
+use files::{At, Error, Result, message, shown};
 use plan::ids::plain_number;
 use plan::{JobId, Ranges};
 
@@ -43,7 +43,7 @@ use crate::paths::QueuePaths;
 
 /// Name of the file with the first number that may be free.
 const FIRST_ID: &str = "first-id";
-/// Follows the number in that file once requests need proofs. The `qsub` of release 0.2.0 then fails, where it would
+/// Follows the number in that file. The `qsub` of release 0.2.0 then fails, where it would
 /// otherwise report a job that the master rejects. A master of that release, which checks no proofs, fails too.
 const FORMAT_2: &str = "format 2\n";
 /// The name in `closed` of the message with the closed numbers.
@@ -68,27 +68,19 @@ pub fn first_id(layout: &Layout) -> Result<u64> {
         .ok_or_else(|| Error::Format { path: shown(&path), reason: "it isn't a number".into() })
 }
 
-/// Whether `first-id` has format 2.
-pub fn is_format_raised(layout: &Layout) -> Result<bool> {
-    let found = disk::optional(disk::read_bounded(&layout.jobs().join(FIRST_ID), 64))?;
-    Ok(found.is_some_and(|found| found.bytes.ends_with(FORMAT_2.as_bytes())))
-}
-
-/// Rewrites `first-id` in format 2, unless it has that. For the holder of the master's lock, once the cluster version
-/// allows it.
+/// Rewrites `first-id` in format 2, unless it has that. For the master.
 pub fn raise_format(disk: &Disk, layout: &Layout) -> Result<()> {
-    if is_format_raised(layout)? { Ok(()) } else { set_first_id(disk, layout, first_id(layout)?) }
+    let found = disk::optional(disk::read_bounded(&layout.jobs().join(FIRST_ID), 64))?;
+    if found.is_some_and(|found| found.bytes.ends_with(FORMAT_2.as_bytes())) {
+        return Ok(());
+    }
+    set_first_id(disk, layout, first_id(layout)?)
 }
 
 /// Publishes that all numbers below `first` are used up, durably. For the master.
 pub fn set_first_id(disk: &Disk, layout: &Layout, first: u64) -> Result<()> {
-    let format = if version::allows(layout.root(), version::PROOFS)? { FORMAT_2 } else { "" };
-    disk.publish(&layout.jobs(), FIRST_ID, format!("{first}\n{format}").as_bytes(), 0o644)?;
+    disk.publish(&layout.jobs(), FIRST_ID, format!("{first}\n{FORMAT_2}").as_bytes(), 0o644)?;
     disk.sync_dir(&layout.jobs())
-}
-
-fn below_first_id(layout: &Layout) -> Result<Ranges> {
-    Ok(Ranges::from(vec![(1, first_id(layout)?.saturating_sub(1))]))
 }
 
 /// The numbers in `closed/ranges`, or those below `first-id` without it.
@@ -96,7 +88,9 @@ pub fn closed_ranges(layout: &Layout) -> Result<Ranges> {
     let bytes = message::read_latest(&layout.closed_ids(), RANGES)?;
     match bytes.map(|bytes| sealed::open_json(RANGES_KIND, &bytes, &layout.closed_ids().join(RANGES))) {
         // A power failure can damage it. The claims from `first-id` on are still there.
-        None | Some(Err(Error::Format { .. })) => below_first_id(layout),
+        None | Some(Err(Error::Format { .. })) => {
+            Ok(Ranges::from(vec![(1, first_id(layout)?.saturating_sub(1))]))
+        }
         Some(read) => read,
     }
 }
@@ -110,12 +104,12 @@ pub struct Claim {
 }
 
 impl Claim {
-    /// Claims an unused number. For cluster version 4.
+    /// Claims an unused number.
     ///
     /// # Errors
     /// When the directory can't be written, or all numbers of the window are claimed.
     pub fn new(layout: &Layout) -> Result<Claim> {
-        search(layout, closed_ranges, |id| is_there(&layout.closed_ids().join(id.to_string())))
+        search(layout)
     }
 
     /// Writes the signed submission, durably. After an error the file is empty again, as far as it can be changed.
@@ -131,24 +125,10 @@ impl Claim {
     }
 }
 
-/// Claims an unused number for a submission in `incoming`. The claim is durable once `jobs/ids` is synced.
-///
-/// # Errors
-/// As for [`Claim::new`].
-pub fn claim(layout: &Layout) -> Result<JobId> {
-    let is_unusable = |id: u64| -> Result<bool> {
-        Ok(is_there(&layout.closed_ids().join(id.to_string()))? || is_there(&layout.submitted(JobId(id)))?)
-    };
-    search(layout, below_first_id, is_unusable).map(|claim| claim.id)
-}
-
-fn search(
-    layout: &Layout,
-    read_closed: fn(&Layout) -> Result<Ranges>,
-    is_unusable: impl Fn(u64) -> Result<bool>,
-) -> Result<Claim> {
+fn search(layout: &Layout) -> Result<Claim> {
+    let is_unusable = |id: u64| is_there(&layout.closed_ids().join(id.to_string()));
     let claim_of = |id: u64| layout.claim(JobId(id));
-    let mut closed = read_closed(layout)?;
+    let mut closed = closed_ranges(layout)?;
     let mut first = closed.first_gap(1);
     let (mut from, mut searches, mut has_met_unusable) = (first, 0, false);
     for _ in 0..ATTEMPTS_MAX {
@@ -173,7 +153,7 @@ fn search(
             Ok(file) => {
                 // In this order, because the master removes a number's directory once `first-id` has passed it.
                 let is_usable = !is_unusable(id)?;
-                closed = read_closed(layout)?;
+                closed = closed_ranges(layout)?;
                 first = closed.first_gap(1);
                 if is_usable && !closed.contains(id) {
                     return Ok(Claim { id: JobId(id), file });
@@ -222,7 +202,7 @@ pub fn close(disk: &Disk, layout: &Layout, id: JobId) -> Result<()> {
     disk.make_dir(&layout.closed_ids().join(id.to_string()), 0o755).map(drop)
 }
 
-/// The master's copy of `closed/ranges`. For cluster version 4.
+/// The master's copy of `closed/ranges`.
 #[derive(Debug, Default)]
 pub struct Closed {
     /// `None` until it is first needed.
@@ -279,7 +259,7 @@ impl Closed {
 pub fn is_handed_in(layout: &Layout, id: JobId) -> Result<bool> {
     let path = layout.claim(id);
     let claim = disk::optional(path.symlink_metadata().at("stat", &path))?;
-    Ok(claim.is_some_and(|claim| claim.size() > 0) || exists(&layout.submitted(id))?)
+    Ok(claim.is_some_and(|claim| claim.size() > 0))
 }
 
 /// Whether the sender of a submission in `incoming` has claimed its number.
@@ -301,6 +281,10 @@ mod tests {
 
     use super::*;
     use crate::testing::cluster;
+
+    fn claim(layout: &Layout) -> Result<JobId> {
+        Claim::new(layout).map(|claim| claim.id)
+    }
 
     #[test]
     fn claimers_at_the_same_time_get_different_numbers() {
@@ -349,10 +333,9 @@ mod tests {
     }
 
     #[test]
-    fn closed_numbers_and_taken_names_are_stepped_over() {
+    fn closed_numbers_are_stepped_over() {
         let (_dir, layout) = cluster();
-        close(&Disk::default(), &layout, JobId(1)).unwrap();
-        (2..=300).for_each(|id| std::fs::write(layout.submitted(JobId(id)), "").unwrap());
+        (1..=300).for_each(|id| close(&Disk::default(), &layout, JobId(id)).unwrap());
         assert_eq!(claim(&layout).unwrap(), JobId(301));
         assert_eq!(disk::names(&layout.ids()).unwrap(), ["301"]);
     }

@@ -9,6 +9,7 @@ use files::sealed::{self, Kind, MESSAGE_MAX};
 use files::{Error, Result, drop_box, shown, version};
 use plan::Command;
 
+use crate::formats;
 use crate::limits::COMMANDS_MAX;
 use crate::message::{COMMAND, COMMAND_PREFIX, Commands};
 use crate::paths::QueuePaths;
@@ -18,7 +19,7 @@ pub fn hand_in(layout: &Layout, commands: &[Command]) -> Result<()> {
     if commands.is_empty() {
         return Ok(());
     }
-    let kind = COMMAND.in_cluster(version::of_cluster(layout.root())?, 2);
+    let kind = formats::kind_for_version(COMMAND, version::of_cluster(layout.root())?);
     publish(&layout.incoming(), kind, commands)?;
     Disk::default().sync_dir(&layout.incoming())
 }

@@ -20,20 +20,17 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use files::disk::{self, Disk};
-use files::{At, Error, Result, shown, version};
+use files::{At, Error, Result, shown};
 use plan::Record;
 use serde::{Deserialize, Serialize};
 
+use crate::formats::{self, NEWEST};
 use crate::limits::JOURNAL_PART_MAX;
-
-/// Version 2 adds the records `host_state` and `owner_named`. Version 3 adds requests, allocations and their records.
-/// Version 4 adds offers.
-const VERSION: u32 = 4;
-/// What release 0.2.0 reads.
-const RELEASED: u32 = 3;
 
 #[derive(Serialize, Deserialize)]
 struct Header {
+    /// Format 2 adds the records `host_state` and `owner_named`. Format 3 adds requests, allocations and their records.
+    /// Format 4 adds offers. Format 5 adds GPUs, bound CPUs, QOS and reservations.
     journal: u32,
     term: u64,
     first: u64,
@@ -189,8 +186,8 @@ fn read_from(path: &Path, offset: u64) -> Result<Vec<u8>> {
 }
 
 fn check_version(header: &Header, path: &Path) -> Result<()> {
-    if header.journal > VERSION {
-        return Err(Error::Newer { path: shown(path), found: header.journal, known: VERSION });
+    if header.journal > NEWEST {
+        return Err(Error::Newer { path: shown(path), found: header.journal, known: NEWEST });
     }
     Ok(())
 }
@@ -239,7 +236,7 @@ impl Journal {
         let file =
             OpenOptions::new().write(true).create_new(true).mode(0o644).open(&path).at("create", &path)?;
         let mut header = Vec::new();
-        let journal = if cluster >= version::SCHEDULER { VERSION } else { RELEASED };
+        let journal = formats::for_version(cluster);
         push_line(&mut header, &Header { journal, term: part.term, first })?;
         disk.write_at(&file, &path, 0, &header)?;
         disk.sync_data(&file, &path)?;
@@ -282,9 +279,9 @@ impl Journal {
         Journal::create(&self.disk, &self.dir, part, self.next, cluster)
     }
 
-    /// Goes on in a new part if the cluster version has risen.
+    /// Goes on in a new part if the cluster version has another format.
     pub fn follow_version(&mut self, cluster: u16) -> Result<()> {
-        if cluster > self.cluster {
+        if formats::for_version(cluster) > formats::for_version(self.cluster) {
             *self = self.next_part_for(cluster)?;
         }
         Ok(())
@@ -322,11 +319,11 @@ mod tests {
     #[test]
     fn the_format_keeps_its_bytes() {
         let dir = tempfile::tempdir().unwrap();
-        let mut journal = Journal::create(&Disk::default(), dir.path(), FIRST, 121, 3).unwrap();
+        let mut journal = Journal::create(&Disk::default(), dir.path(), FIRST, 121, 4).unwrap();
         journal.append(&[abandoned(121), abandoned(122)]).unwrap();
         let text = std::fs::read_to_string(dir.path().join("0000000003.000001")).unwrap();
         let lines: Vec<&str> = text.lines().collect();
-        assert_eq!(&lines[0][9..], r#"{"journal":3,"term":3,"first":121}"#);
+        assert_eq!(&lines[0][9..], r#"{"journal":4,"term":3,"first":121}"#);
         assert_eq!(&lines[1][9..], r#"{"seq":121,"record":{"abandoned":{"job":121}}}"#);
         for line in lines {
             assert_eq!(line[..8], format!("{:08x}", crc32c::crc32c(&line.as_bytes()[9..])));
@@ -334,9 +331,21 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_tail_is_cut_and_damage_before_it_is_refused() {
+    fn the_finalization_begins_a_part_in_format_5() {
         let dir = tempfile::tempdir().unwrap();
         let mut journal = Journal::create(&Disk::default(), dir.path(), FIRST, 1, 3).unwrap();
+        [3, 4, 5, 5].into_iter().for_each(|cluster| journal.follow_version(cluster).unwrap());
+        let format_of = |part: Part| {
+            let text = std::fs::read_to_string(dir.path().join(part.name())).unwrap();
+            serde_json::from_str::<Header>(&text[9..]).unwrap().journal
+        };
+        assert_eq!(Vec::from_iter(parts(dir.path()).unwrap().into_iter().map(format_of)), [4, 5]);
+    }
+
+    #[test]
+    fn a_torn_tail_is_cut_and_damage_before_it_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut journal = Journal::create(&Disk::default(), dir.path(), FIRST, 1, 4).unwrap();
         let mut ends = vec![journal.len];
         for n in 1..=4 {
             journal.append(&[abandoned(n)]).unwrap();
@@ -363,7 +372,7 @@ mod tests {
     #[test]
     fn a_record_out_of_order_is_refused() {
         let dir = tempfile::tempdir().unwrap();
-        let mut journal = Journal::create(&Disk::default(), dir.path(), FIRST, 1, 3).unwrap();
+        let mut journal = Journal::create(&Disk::default(), dir.path(), FIRST, 1, 4).unwrap();
         journal.append(&[abandoned(1)]).unwrap();
         journal.next = 3;
         journal.append(&[abandoned(3)]).unwrap();
@@ -373,7 +382,7 @@ mod tests {
     #[test]
     fn names_of_others_are_no_parts() {
         let dir = tempfile::tempdir().unwrap();
-        Journal::create(&Disk::default(), dir.path(), FIRST, 1, 3).unwrap();
+        Journal::create(&Disk::default(), dir.path(), FIRST, 1, 4).unwrap();
         for other in ["README", "3.1", "0000000003.000001~", ".tmp.x"] {
             std::fs::write(dir.path().join(other), b"x").unwrap();
         }

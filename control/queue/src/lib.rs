@@ -3,7 +3,7 @@
 //!
 //! | file | format | written by |
 //! |---|---|---|
-//! | `jobs/ids/N`, `jobs/spool/N`; below cluster version 4 `jobs/incoming/job.N` | [`submission`] | `qsub` |
+//! | `jobs/ids/N`, `jobs/spool/N` | [`submission`] | `qsub` |
 //! | `jobs/incoming/cmd.UNIQUE` | [`inbox`] | `q` commands |
 //! | `jobs/ids/N`; `jobs/closed/`, `jobs/first-id` | [`claims`] | `qsub`; master |
 //! | `jobs/journal/TERM.PART` | [`journal`] | master |
@@ -14,6 +14,7 @@
 //! | assignments, reports, host statuses | [`message`], [`grant`] | master, agent |
 //! | `status/HOST` | [`heartbeat`] | agent |
 //! | `hosts/HOST/usage` | [`usage`] | agent |
+//! | `steps/UID/` | [`steps`] | `srun` |
 //! | `master/active`, `master/step-down` | [`masters`] | master; administrator |
 //! | `config/*.toml` | [`editor`] | `qconf`, `brickyard node`, `brickyard user` |
 //!
@@ -27,6 +28,7 @@
 pub mod accounting;
 pub mod claims;
 pub mod editor;
+pub mod formats;
 pub mod grant;
 pub mod heartbeat;
 pub mod inbox;
@@ -47,6 +49,7 @@ pub mod rows;
 pub mod sample;
 pub mod slurm;
 pub mod snapshot;
+pub mod steps;
 pub mod streams;
 pub mod submission;
 pub mod tenants;

@@ -1,7 +1,7 @@
 //! A host's mailbox, `hosts/HOST/assign/runs`: the master's message with all runs that the host is to have.
 //!
 //! The master replaces it at most once a round, so it carries a round's offers, orders and withdrawals together. A run
-//! that is missing from it is withdrawn. Below cluster version 4, each run and order is a file beside it instead.
+//! that is missing from it is withdrawn.
 //!
 //! 1. Offers share the equal parts of their assignments, so that a mailbox of short tasks fits into a link
 //!    (`the_offers_of_a_small_host_fit_into_a_link`).

@@ -5,7 +5,7 @@ use files::sealed::Kind;
 use plan::config::queues::{QueueConfig, ShellStartMode};
 use plan::planner::Host;
 use plan::request::is_default;
-use plan::{Command, Exit, Order, RunKey};
+use plan::{Command, Exit, RunKey};
 use serde::{Deserialize, Serialize};
 
 use crate::grant::Grant;
@@ -16,12 +16,10 @@ pub const COMMAND_PREFIX: &str = "cmd.";
 /// A file among a host's assignments that asks its agent for a heartbeat.
 pub const PING: &str = "ping";
 
-/// Version 2 adds `rerun`, and version 3 `grant`.
-pub const ASSIGNMENT: Kind = Kind { name: "assignment", version: 3 };
-/// Version 2 adds `peak_bytes`.
-pub const REPORT: Kind = Kind { name: "report", version: 2 };
-/// Version 2 is a list, and has more kinds of commands. Version 4 is that of cluster version 4.
-pub(crate) const COMMAND: Kind = Kind { name: "command", version: 4 };
+/// The format of [`Report`]. Version 2 adds `peak_bytes`.
+pub(crate) const REPORT: Kind = Kind { name: "report", version: 2 };
+/// Version 2 is a list, and has more kinds of commands. Versions 4 and 5 are those of the cluster versions.
+pub(crate) const COMMAND: Kind = Kind { name: "command", version: crate::formats::NEWEST };
 /// Version 2 adds the fields from `cores` on.
 pub const HOST: Kind = Kind { name: "host", version: 2 };
 /// The format of [`Active`].
@@ -70,21 +68,9 @@ pub struct Assignment {
     pub grant: Grant,
 }
 
-/// The name of an order beside the assignment of its run.
-pub fn order_name(key: RunKey, order: Order) -> String {
-    format!("{key}.{}", order.name())
-}
-
-/// Reads the name of an assignment, or of an order about one.
-pub fn parse_assigned(name: &str) -> Option<(RunKey, Option<Order>)> {
-    let (run, suffix) = name.rsplit_once('.')?;
-    let order = Order::ALL.into_iter().find(|order| order.name() == suffix);
-    Some((if order.is_some() { run } else { name }.parse().ok()?, order))
-}
-
-/// The name of a report in `jobs/reports`: `RUN@HOST.started` or `RUN@HOST.ended`.
+/// The name of a [`Report`] in `jobs/reports`: `RUN@HOST.started` or `RUN@HOST.ended`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ReportName {
+pub(crate) struct ReportName {
     /// First, so that starts sort before ends.
     pub ended: bool,
     /// The run.
@@ -102,16 +88,10 @@ impl ReportName {
     }
 }
 
-impl std::fmt::Display for ReportName {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}@{}.{}", self.key, self.host, if self.ended { "ended" } else { "started" })
-    }
-}
-
-/// Agent to master.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+/// Agent to master, about a run that an earlier release has assigned below cluster version 4.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Report {
+pub(crate) enum Report {
     /// The run has begun.
     Started {
         /// The run.
@@ -180,17 +160,17 @@ pub struct HostStatus {
     pub in_use: bool,
     /// Whether it can run VMs.
     pub has_qemu: bool,
-    /// What it offers a guest, once its agent has found out. Release 0.2.0 neither writes nor reads it.
+    /// What it offers a guest, once its agent has found out.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub virtualization: Option<plan::config::machines::Virtualization>,
     /// Where other hosts reach it for VXLANs and migrations.
     pub address: Option<std::net::Ipv4Addr>,
     /// The agent's latest sample.
     pub metrics: crate::sample::Sample,
-    /// The rest of its latest measurements. Release 0.2.0 neither writes nor reads them.
+    /// The rest of its latest measurements.
     #[serde(skip_serializing_if = "plan::request::is_default")]
     pub details: crate::sample::Details,
-    /// The agent's protocol version. Release 0.2.0 neither writes nor reads it.
+    /// The agent's protocol version. Release 0.2.0 states none.
     pub protocol: Option<u16>,
 }
 
@@ -244,17 +224,9 @@ mod tests {
             assert!(head.starts_with(&format!("brickyard {kind} ")), "{head}");
             body.to_owned()
         };
-        let started = Report::Started { key, at_ms: 9 };
-        assert_eq!(
-            text("report 2", seal_json(REPORT, &started).unwrap()),
-            r#"{"started":{"key":{"job":7,"task":3,"run":2},"at_ms":9}}"#
-        );
         let delete = Command::Delete { job: JobId(7), tasks: Some(Ranges::from(vec![(1, 3)])), force: false };
         let first = r#"{"delete":{"job":7,"tasks":[[1,3]],"force":false}}"#;
-        assert_eq!(
-            text("command 2", seal_json(COMMAND.in_cluster(3, 2), &[&delete]).unwrap()),
-            format!("[{first}]")
-        );
+        assert_eq!(text("command 5", seal_json(COMMAND, &[&delete]).unwrap()), format!("[{first}]"));
         let first = seal(Kind { version: 1, ..COMMAND }, first.as_bytes());
         assert_eq!(
             open_json::<Commands>(COMMAND, &first, std::path::Path::new("cmd")).unwrap().into_vec(),
@@ -269,12 +241,8 @@ mod tests {
         let assignment =
             Assignment { key, uid: 1000, digest: "ab".into(), queue, rerun: true, grant: Grant::default() };
         assert_eq!(
-            text("assignment 3", seal_json(ASSIGNMENT, &assignment).unwrap()),
+            serde_json::to_string(&assignment).unwrap(),
             r#"{"key":{"job":7,"task":3,"run":2},"uid":1000,"digest":"ab","queue":{"name":"all.q","shell":"/bin/sh","shell_start_mode":"posix_compliant","tmpdir":"/tmp"},"rerun":true}"#
         );
-        let first = r#"{"key":{"job":7,"task":3,"run":2},"uid":1000,"digest":"ab","queue":{"name":"all.q","shell":"/bin/sh","shell_start_mode":"posix_compliant","tmpdir":"/tmp"}}"#;
-        let first = seal(Kind { version: 1, ..ASSIGNMENT }, first.as_bytes());
-        let read: Assignment = open_json(ASSIGNMENT, &first, std::path::Path::new("7.3.2")).unwrap();
-        assert_eq!(read, Assignment { rerun: false, ..assignment });
     }
 }

@@ -32,7 +32,7 @@ pub trait QueuePaths: Borrow<Layout> {
         self.hosts().join(host)
     }
 
-    /// The master's assignments and orders for a host.
+    /// A host's mailbox, and the locks of its rerunnable runs.
     fn assign(&self, host: &str) -> PathBuf {
         self.host(host).join("assign")
     }
@@ -82,7 +82,7 @@ pub trait QueuePaths: Borrow<Layout> {
         self.jobs().join("ids")
     }
 
-    /// The claim of a job's number. From cluster version 4 on, it holds the submission.
+    /// The claim of a job's number, which holds the submission.
     fn claim(&self, job: JobId) -> PathBuf {
         self.ids().join(job.to_string())
     }
@@ -97,12 +97,12 @@ pub trait QueuePaths: Borrow<Layout> {
         self.jobs().join("closed")
     }
 
-    /// The submissions and commands that the master has not taken yet.
+    /// The commands that the master has not taken yet.
     fn incoming(&self) -> PathBuf {
         self.jobs().join("incoming")
     }
 
-    /// Below cluster version 4: a job's submission until the master takes it.
+    /// A submission that an earlier release has made below cluster version 4, until the master takes it.
     fn submitted(&self, job: JobId) -> PathBuf {
         self.incoming().join(format!("{JOB_PREFIX}{job}"))
     }

@@ -1,7 +1,7 @@
 //! The agents' messages to the master, in `jobs/reports`.
 //!
-//! An agent sends all news of a round about its offered runs as one [`Batch`], named `UNIQUE@HOST.batch`. About a run that
-//! was assigned below cluster version 4 it sends the files of release 0.2.0, which a reader gets as batches too
+//! An agent sends all news of a round as one [`Batch`], named `UNIQUE@HOST.batch`. Release 0.2.0 has sent one file for each
+//! start and end, which a reader gets as batches too
 //! (`both_forms_are_read_as_batches`).
 
 use std::path::Path;
@@ -85,14 +85,6 @@ impl Batch {
     }
 }
 
-/// Sends a report as release 0.2.0 reads it, and returns its name.
-pub fn send_single(disk: &Disk, dir: &Path, host: &str, report: &Report) -> Result<String> {
-    let (Report::Started { key, .. } | Report::Ended { key, .. }) = report;
-    let name = ReportName { ended: matches!(report, Report::Ended { .. }), key: *key, host: host.to_owned() }
-        .to_string();
-    disk.publish_unsynced(dir, &name, &sealed::seal_json(REPORT, report)?, 0o644).map(|()| name)
-}
-
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
@@ -102,7 +94,9 @@ mod tests {
     fn both_forms_are_read_as_batches() {
         let (dir, disk, key) = (tempfile::tempdir().unwrap(), Disk::default(), "7.3.1".parse().unwrap());
         let batch = Batch { started: vec![(key, 9)], ..Batch::default() };
-        let single = send_single(&disk, dir.path(), "n.a", &Report::Started { key, at_ms: 9 }).unwrap();
+        let single = "7.3.1@n.a.started".to_owned();
+        let started = br#"{"started":{"key":{"job":7,"task":3,"run":1},"at_ms":9}}"#;
+        std::fs::write(dir.path().join(&single), sealed::seal(REPORT, started)).unwrap();
         for name in [single, batch.send(&disk, dir.path(), "n.a").unwrap()] {
             assert_eq!(sender(&name).as_deref(), Some("n.a"));
             assert_eq!(read(dir.path(), &name).unwrap().as_ref(), Some(&batch));

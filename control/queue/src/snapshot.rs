@@ -17,12 +17,13 @@ use plan::allocation::{History, QueueSwitches};
 use plan::{Job, Queue, Ranges, Request};
 use serde::{Deserialize, Serialize};
 
+use crate::formats;
 use crate::limits::STATE_MAX;
 use crate::paths::QueuePaths;
 
 /// Version 2 adds `down`. Version 3 adds requests, allocations, `switches` and `history`. Version 4 adds offers and
-/// `requests`.
-const KIND: Kind = Kind { name: "state", version: 4 };
+/// `requests`. Version 5 adds what the journal's format 5 does.
+const KIND: Kind = Kind { name: "state", version: formats::NEWEST };
 /// The lines that a thread parses at a time.
 const CHUNK: usize = 500;
 /// Its name in `jobs/`.
@@ -57,15 +58,16 @@ pub struct Snapshot {
 }
 
 /// Publishes a snapshot, durably.
-pub fn publish(disk: &Disk, layout: &Layout, term: u64, seq: u64, queue: &Queue) -> Result<()> {
-    let kind = KIND.in_cluster(version::of_cluster(layout.root())?, 3);
+pub fn publish<'a>(disk: &Disk, layout: &Layout, term: u64, seq: u64, queue: &'a Queue) -> Result<()> {
+    let kind = formats::kind_for_version(KIND, version::of_cluster(layout.root())?);
     let (mut requests, mut places) = (Vec::new(), HashMap::new());
-    for job in queue.jobs.values().filter(|_| kind.version == KIND.version) {
-        places.entry(&*job.new.request).or_insert_with(|| {
+    let place_of = |job: &'a Job| {
+        *places.entry(&*job.new.request).or_insert_with(|| {
             requests.push(Arc::clone(&job.new.request));
             requests.len() - 1
-        });
-    }
+        })
+    };
+    let request_places: Vec<usize> = queue.jobs.values().map(place_of).collect();
     let mut out = Vec::with_capacity(1024 + queue.jobs.len() * 384);
     let head = Head {
         term,
@@ -79,16 +81,11 @@ pub fn publish(disk: &Disk, layout: &Layout, term: u64, seq: u64, queue: &Queue)
         requests,
     };
     push(&mut out, &head)?;
-    for job in queue.jobs.values() {
-        match places.get(&*job.new.request) {
-            Some(place) => {
-                let mut job = job.clone();
-                job.new.request = Arc::default();
-                out.extend_from_slice(format!("{place} ").as_bytes());
-                push(&mut out, &job)?;
-            }
-            None => push(&mut out, job)?,
-        }
+    for (job, place) in queue.jobs.values().zip(request_places) {
+        let mut job = job.clone();
+        job.new.request = Arc::default();
+        out.extend_from_slice(format!("{place} ").as_bytes());
+        push(&mut out, &job)?;
     }
     for finished in &queue.finished {
         push(&mut out, finished)?;
@@ -199,7 +196,7 @@ mod tests {
         let switch = Switch::Disabled(true);
         bench.command(0, &Command::Switch { queue: "all.q".into(), host: Some("h".into()), switch }).unwrap();
         (0..3 * CHUNK).for_each(|count| _ = bench.ask(0, &format!("h_rt={}", 1 + count % 7)));
-        for cluster in [3, 4] {
+        for cluster in [4, 5] {
             version::simulate(dir.path(), cluster).unwrap();
             publish(&Disk::default(), &layout, 4, 17, &bench.queue).unwrap();
             let text = std::fs::read_to_string(layout.jobs().join(NAME)).unwrap();

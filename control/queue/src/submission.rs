@@ -20,14 +20,13 @@ use plan::slurm::{SlurmJob, TASK_NUMBER_MAX};
 use plan::{JobId, NewJob, Ranges, Request, TaskRange};
 use serde::{Deserialize, Serialize};
 
+use crate::formats;
 use crate::job_snapshots::JobSnapshot;
 use crate::limits::SUBMISSION_MAX;
 use crate::paths::QueuePaths;
 
-/// Version 2 adds the fields from `request` on, and version 4 the signature.
-const KIND: Kind = Kind { name: "submission", version: 4 };
-/// What release 0.2.0 reads.
-const UNSIGNED: Kind = Kind { version: 2, ..KIND };
+/// Version 2 adds the fields from `request` on, version 4 the signature, and version 5 further fields of the request.
+const KIND: Kind = Kind { name: "submission", version: formats::NEWEST };
 
 /// Where the job was submitted; becomes the `SGE_O_*` variables.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -270,16 +269,11 @@ fn content(spec: &Spec, script: &[u8]) -> Result<Vec<u8>> {
     Ok(content)
 }
 
-/// The file's bytes without a signature, as release 0.2.0 reads them.
-pub fn encode(spec: &Spec, script: &[u8]) -> Result<Vec<u8>> {
-    Ok(sealed::seal(UNSIGNED, &content(spec, script)?))
-}
-
-/// The file's bytes with a signature.
-pub fn encode_signed(spec: &Spec, script: &[u8], key: &UserKey) -> Result<Vec<u8>> {
+/// The file's bytes, in the format for a cluster version.
+pub fn encode(spec: &Spec, script: &[u8], key: &UserKey, cluster: u16) -> Result<Vec<u8>> {
     let content = content(spec, script)?;
     let line = format!("{} {}\n", key.name, key.sign(&content));
-    Ok(sealed::seal(KIND, &[line.as_bytes(), &content].concat()))
+    Ok(sealed::seal(formats::kind_for_version(KIND, cluster), &[line.as_bytes(), &content].concat()))
 }
 
 /// The line with the signature, which is empty if there is none, and the rest.
@@ -293,6 +287,13 @@ fn split_signature(content: &[u8]) -> (&[u8], &[u8]) {
 /// Whether its writer has finished the file. A file of a newer release counts as finished.
 pub fn is_complete(file: &Found) -> bool {
     !matches!(sealed::open(KIND, &file.bytes, Path::new("")), Err(Error::Format { .. }))
+}
+
+/// Whether the file has a later format than a cluster of this version writes.
+pub fn is_newer_than(file: &Found, cluster: u16) -> bool {
+    let kind = formats::kind_for_version(KIND, cluster);
+    kind.version < KIND.version
+        && matches!(sealed::open(kind, &file.bytes, Path::new("")), Err(Error::Newer { found, .. }) if found <= KIND.version)
 }
 
 /// The keys that a reader has looked up, by uid and name.
@@ -413,18 +414,20 @@ mod tests {
         }
     }
 
+    /// A file in format 1.
+    fn unsigned(spec: &Spec, script: &[u8]) -> Vec<u8> {
+        sealed::seal(Kind { version: 1, ..KIND }, &content(spec, script).unwrap())
+    }
+
     #[test]
     fn the_format_keeps_its_bytes() {
-        let bytes = encode(&spec(7), b"#!/bin/sh\n\xff\n").unwrap();
+        let bytes = unsigned(&spec(7), b"#!/bin/sh\n\xff\n");
         let golden: &[u8] = b"brickyard submission 1 cd20cfc3 410\n{\"id\":7,\"name\":\"job.sh\",\"submitted_ms\":5,\"array\":null,\"task_limit\":0,\
             \"priority\":0,\"rerun\":null,\"hold\":false,\"account\":\"sge\",\"command\":null,\"no_shell\":false,\"interpreter\":null,\
             \"script_file\":\"job.sh\",\"args\":[],\"cwd\":null,\"stdin\":null,\"stdout\":null,\"stderr\":null,\"join\":false,\
             \"environment\":{},\"origin\":{\"home\":\"\",\"host\":\"\",\"log_name\":\"\",\"mail\":\"\",\"path\":\"\",\"shell\":\"\",\"tz\":\"\",\
             \"term\":\"\",\"workdir\":\"\"}}\n#!/bin/sh\n\xff\n";
-        assert_eq!(
-            String::from_utf8_lossy(&bytes),
-            String::from_utf8_lossy(golden).replace("submission 1", "submission 2")
-        );
+        assert_eq!(String::from_utf8_lossy(&bytes), String::from_utf8_lossy(golden));
         let (again, script) = decode(golden, Path::new("f")).unwrap();
         assert_eq!((again, script.as_slice()), (spec(7), b"#!/bin/sh\n\xff\n".as_slice()));
     }
@@ -437,7 +440,8 @@ mod tests {
             let file = Found { bytes: bytes.to_vec(), uid, mode: 0o600, links: 1, mtime_s: 0 };
             Keys::default().authenticate(&layout, &file, Path::new("f")).is_ok()
         };
-        let signed = encode_signed(&spec(7), b"true\n", &key).unwrap();
+        let signed = encode(&spec(7), b"true\n", &key, 4).unwrap();
+        assert!(signed.starts_with(b"brickyard submission 4 "));
         assert_eq!(decode(&signed, Path::new("f")).unwrap(), (spec(7), b"true\n".to_vec()));
         assert!(is_proven(&signed, me) && !is_proven(&signed, me + 1));
         let content =
@@ -445,7 +449,7 @@ mod tests {
         for (old, new) in [("\"id\":7", "\"id\":8"), ("true\n", "evil\n")] {
             assert!(!is_proven(&sealed::seal(KIND, content.replace(old, new).as_bytes()), me), "{new}");
         }
-        assert!(!is_proven(&encode(&spec(7), b"true\n").unwrap(), me));
+        assert!(!is_proven(&unsigned(&spec(7), b"true\n"), me));
     }
 
     #[test]
@@ -467,7 +471,7 @@ mod tests {
         for change in changes {
             let mut bad = spec(1);
             change(&mut bad);
-            assert!(decode(&encode(&bad, b"").unwrap(), Path::new("f")).is_err(), "{bad:?}");
+            assert!(decode(&unsigned(&bad, b""), Path::new("f")).is_err(), "{bad:?}");
         }
     }
 }

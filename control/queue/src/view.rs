@@ -13,7 +13,7 @@ use files::drop_box::Request;
 use files::layout::Layout;
 use files::names::HostNames;
 use files::sealed::MESSAGE_MAX;
-use files::{At, Error, Result, disk, users};
+use files::{At, Error, Result, disk, users, version};
 use plan::accounting::deletion_line;
 use plan::config::settings::Settings;
 use plan::ids::plain_number;
@@ -21,7 +21,7 @@ use plan::planner::{self, Groups, Host, World};
 use plan::{Actor, Command, Job, JobId, NewJob, Queue, Record, Refusal};
 
 use crate::limits::SUBMISSION_MAX;
-use crate::message::{COMMAND_PREFIX, HostStatus, JOB_PREFIX};
+use crate::message::{COMMAND_PREFIX, HostStatus};
 use crate::paths::QueuePaths;
 use crate::submission::{self, Keys, Spec};
 use crate::{inbox, local_time, recover, tenants};
@@ -65,14 +65,12 @@ fn if_own<T>(path: &Path, read: impl FnOnce() -> Result<T>) -> Result<Option<T>>
     }
 }
 
-/// Reads and decodes a request of the caller.
-fn read_own<T>(
-    layout: &Layout,
-    path: &Path,
-    max: u64,
-    decode: impl FnOnce(&disk::Found) -> Result<T>,
-) -> Result<Option<T>> {
-    if_own(path, || decode(&Request::read(layout, path, max)?.file))
+/// The commands in a file of the caller, with the uid of their sender.
+fn read_commands(layout: &Layout, path: &Path) -> Result<Option<(u32, Vec<Command>)>> {
+    if_own(path, || {
+        let file = Request::read(layout, path, MESSAGE_MAX)?.file;
+        Ok((file.uid, inbox::decode(&file, path)?))
+    })
 }
 
 /// The caller's job in the claim of a number.
@@ -96,6 +94,8 @@ fn read_claim(layout: &Layout, keys: &mut Keys, id: JobId) -> Result<Option<NewJ
 pub struct View {
     /// The control directory.
     pub layout: Layout,
+    /// The cluster version.
+    pub cluster_version: u16,
     /// The settings in force.
     pub settings: Settings,
     /// The journaled queue, with the readable incoming files applied.
@@ -112,23 +112,16 @@ impl View {
     /// Reads the queue and the incoming files.
     pub fn with(layout: Layout, settings: Settings) -> Result<View> {
         // Read `incoming` first: a file that the master accepts between the two reads then appears in one of them.
-        let (mut jobs, mut commands) = (Vec::new(), Vec::new());
-        for name in disk::names(&layout.incoming())? {
-            let path = layout.incoming().join(&name);
-            if name.starts_with(JOB_PREFIX) {
-                jobs.extend(read_own(&layout, &path, SUBMISSION_MAX, |file| {
-                    submission::describe(file, &path)
-                })?);
-            } else if name.starts_with(COMMAND_PREFIX) {
-                let decode = |file: &disk::Found| Ok((file.uid, inbox::decode(file, &path)?));
-                commands.extend(read_own(&layout, &path, MESSAGE_MAX, decode)?);
-            }
+        let mut commands = Vec::new();
+        for name in disk::names(&layout.incoming())?.iter().filter(|name| name.starts_with(COMMAND_PREFIX)) {
+            commands.extend(read_commands(&layout, &layout.incoming().join(name))?);
         }
         let claims = disk::names(&layout.ids())?;
         let recovered = recover::view(&layout)?;
         let mut view = View {
             queue: recovered.queue,
             lines: recovered.ledgers.into_iter().map(|(_, ledger)| ledger.line).collect(),
+            cluster_version: version::of_cluster(layout.root())?,
             layout,
             settings,
             incoming: BTreeSet::new(),
@@ -136,6 +129,7 @@ impl View {
         };
         view.queue.hide_ahead(now_ms()).map_err(|contradiction| Error::Refused(contradiction.0))?;
         let mut keys = Keys::default();
+        let mut jobs = Vec::new();
         for id in claims.iter().filter_map(|name| plain_number(name)) {
             if !view.queue.accepted.contains(id) {
                 jobs.extend(read_claim(&view.layout, &mut keys, JobId(id))?);
@@ -173,13 +167,7 @@ impl View {
 
     /// A job's submission with the changes of `qalter`, and its script. `None` if this user may not read it.
     pub fn submission(&self, new: &NewJob) -> Result<Option<(Spec, Vec<u8>)>> {
-        // In the order in which the file moves.
-        let path = self.layout.submitted(new.id);
-        let incoming = if_readable(disk::read_bounded(&path, SUBMISSION_MAX))?;
-        let found = match incoming.filter(|found| submission::digest(&found.bytes) == new.digest) {
-            None => if_readable(submission::find(&self.layout, new.id, &new.digest))?.flatten(),
-            found => found,
-        };
+        let found = if_readable(submission::find(&self.layout, new.id, &new.digest))?.flatten();
         let Some(found) = found else { return Ok(None) };
         let (mut spec, script) = submission::decode(&found.bytes, &self.layout.spooled(new.id))?;
         spec.take_over(new);
@@ -219,7 +207,15 @@ impl View {
     /// The planner's input at the present time.
     pub fn world<'a>(&'a self, hosts: &'a Hosts, groups: &'a Groups) -> World<'a> {
         let vms = self.vms.get().map_or(&[][..], Vec::as_slice);
-        World { queue: &self.queue, settings: &self.settings, hosts, vms, groups, now_ms: now_ms() }
+        World {
+            queue: &self.queue,
+            settings: &self.settings,
+            hosts,
+            vms,
+            groups,
+            now_ms: now_ms(),
+            cluster_version: self.cluster_version,
+        }
     }
 
     /// The reasons why a job waits, one a line.

@@ -1,15 +1,14 @@
-//! What the master wants of this host: its mailbox, and the files of the runs that were assigned below cluster version 4.
+//! What the master wants of this host: its mailbox, and the request for a heartbeat.
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use files::layout::exists;
 use files::watch::Changes;
-use files::{Error, Result, WarnOnce, sealed, shown};
+use files::{Error, Result, WarnOnce};
 use plan::slurm::Amendments;
 use plan::{Order, RunKey};
 use queue::mailbox::{self, Mailbox, Offer, Stamp, State};
-use queue::message::{ASSIGNMENT, Assignment, LOCK_SUFFIX, PING, parse_assigned};
+use queue::message::PING;
 
 use super::Dir;
 
@@ -21,37 +20,20 @@ pub(super) struct Inbox {
     mailbox: Option<Mailbox>,
     /// The highest stamp of any mailbox so far.
     pub newest: Option<Stamp>,
-    files: BTreeSet<RunKey>,
-    order_files: BTreeSet<(RunKey, Order)>,
     warn_once: WarnOnce,
 }
 
 impl Inbox {
     pub fn new(dir: PathBuf) -> Inbox {
-        let (mailbox, files, order_files, warn_once) = Default::default();
-        Inbox { dir, mailbox, newest: None, files, order_files, warn_once }
+        Inbox { dir, mailbox: None, newest: None, warn_once: WarnOnce::default() }
     }
 
     /// Reads what has changed. Returns whether the master asks for a heartbeat.
     pub fn update(&mut self, changes: &Changes<Dir>) -> Result<bool> {
-        let (names, mut is_pinged) = (changes.names_in(&Dir::Assignments, &self.dir)?, false);
-        if changes.scan {
-            (self.files, self.order_files) = Default::default();
-        }
         if !self.is_known() || changes.touches_name(&Dir::Assignments, |name| name == mailbox::NAME) {
             self.read_mailbox()?;
         }
-        for name in names.iter().filter(|name| *name != mailbox::NAME && !name.ends_with(LOCK_SUFFIX)) {
-            let is_there = changes.scan || exists(&self.dir.join(name))?;
-            match parse_assigned(name) {
-                Some((key, None)) if is_there => _ = self.files.insert(key),
-                Some((key, None)) => _ = self.files.remove(&key),
-                Some((key, Some(order))) if is_there => _ = self.order_files.insert((key, order)),
-                Some((key, Some(order))) => _ = self.order_files.remove(&(key, order)),
-                None => is_pinged |= is_there && name == PING,
-            }
-        }
-        Ok(is_pinged)
+        Ok(changes.touches_name(&Dir::Assignments, |name| name == PING) && exists(&self.dir.join(PING))?)
     }
 
     pub fn read_mailbox(&mut self) -> Result<()> {
@@ -82,42 +64,22 @@ impl Inbox {
         self.mailbox.iter().flat_map(|mailbox| &mailbox.runs).map(|(key, entry)| (*key, &entry.state))
     }
 
-    /// The runs that have a file.
-    pub fn assigned(&self) -> impl Iterator<Item = RunKey> {
-        self.files.iter().copied()
-    }
-
     /// `None` for a run that is not in the mailbox.
     pub fn state(&self, key: RunKey) -> Option<&State<Box<Offer>>> {
         Some(&self.mailbox.as_ref()?.runs.get(&key)?.state)
     }
 
     pub fn has(&self, key: RunKey) -> bool {
-        self.state(key).is_some() || self.files.contains(&key)
+        self.state(key).is_some()
     }
 
     pub fn has_order(&self, key: RunKey, order: Order) -> bool {
         let entry = self.mailbox.as_ref().and_then(|mailbox| mailbox.runs.get(&key));
-        entry.is_some_and(|entry| entry.orders.contains(&order)) || self.order_files.contains(&(key, order))
+        entry.is_some_and(|entry| entry.orders.contains(&order))
     }
 
     pub fn amendments(&self, key: RunKey) -> Option<&Amendments> {
         Some(&self.mailbox.as_ref()?.runs.get(&key)?.amendments)
-    }
-
-    /// Reads a run's file. `None` if it has been withdrawn since it was listed, or is invalid.
-    pub fn read_assignment(&mut self, key: RunKey) -> Result<Option<Assignment>> {
-        let path = self.dir.join(key.to_string());
-        match sealed::read_json::<Assignment>(ASSIGNMENT, &path) {
-            Ok(found) if found.as_ref().is_none_or(|assignment| assignment.key == key) => Ok(found),
-            Ok(_) | Err(Error::Format { .. } | Error::Newer { .. }) => {
-                // The next master replaces one that a crash has damaged. One of a newer release is not for this agent.
-                tracing::error!(path = %shown(&path).display(), "an invalid assignment is ignored");
-                self.files.remove(&key);
-                Ok(None)
-            }
-            Err(error) => Err(error),
-        }
     }
 }
 

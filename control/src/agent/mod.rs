@@ -5,7 +5,7 @@
 //! when the run's withdrawal is durable, so it remembers a run for as long as the master could send it again.
 //!
 //! 1. A run is started at most once. The shepherd locks the run's directory and writes `started` before it starts the job,
-//!    and never starts a run that has this file. An offered run is started only after the report of its taking is durable,
+//!    and never starts a run that has this file. A run is started only after the report of its taking is durable,
 //!    and the mailbox still has it then (`every_job_ends_once_whatever_crashes_where`).
 //! 2. A run is accepted only after its assignment is durable, and forgotten only after its withdrawal is.
 //! 3. A submission runs only if it has the digest that the master accepted (`a_changed_submission_is_not_run`).
@@ -50,8 +50,8 @@ use plan::record::failed;
 use plan::{Exit, Order, RunKey};
 use queue::heartbeat::Repeater;
 use queue::mailbox::State;
-use queue::message::{Assignment, HostStatus, PING, Report};
-use queue::reports::{self, Batch, End};
+use queue::message::{Assignment, HostStatus, PING};
+use queue::reports::{Batch, End};
 use queue::submission;
 
 use crate::config::AgentConfig;
@@ -177,7 +177,6 @@ impl Agent {
             self.recover(pending)?;
             self.is_recovered = true;
         }
-        self.accept_assigned()?;
         self.attend(&self.runs.keys().copied().collect::<Vec<_>>(), launch)?;
         let taken = self.take_offers()?;
         let mut next = self.report(taken.clone(), changes.scan)?;
@@ -228,24 +227,8 @@ impl Agent {
         self.deferred.get(&key).is_none_or(|deferred| deferred.tried.elapsed() >= POLL)
     }
 
-    /// Accepts the new runs that have a file of their own.
-    fn accept_assigned(&mut self) -> Result<()> {
-        let new: Vec<RunKey> =
-            self.inbox.assigned().filter(|key| !self.runs.contains_key(key) && self.is_due(*key)).collect();
-        if !new.is_empty() {
-            // Only what can't vanish in a power failure is acted upon.
-            self.disk.sync_dir(&self.inbox.dir)?;
-        }
-        for key in new {
-            if let Some(assignment) = self.inbox.read_assignment(key)? {
-                self.accept(assignment, false)?;
-            }
-        }
-        Ok(())
-    }
-
     /// Puts a run into the spool; what can't be run is put there as ended.
-    fn accept(&mut self, assignment: Assignment, is_offered: bool) -> Result<()> {
+    fn accept(&mut self, assignment: Assignment) -> Result<()> {
         let key = assignment.key;
         if self.inbox.has_order(key, Order::Kill) {
             return self.end_here(key, &refused(0, "deleted before it began".to_owned()));
@@ -255,7 +238,7 @@ impl Agent {
         }
         let Some(owner) = self.owner(key, assignment.uid) else { return Ok(()) };
         match owner.and_then(|owner| self.prepare(assignment, owner)) {
-            Ok((work, script)) => self.spool.add(&self.disk, key, &Work { is_offered, ..work }, &script)?,
+            Ok((work, script)) => self.spool.add(&self.disk, key, &work, &script)?,
             Err(error @ (Error::Format { .. } | Error::Newer { .. } | Error::Config(_))) => {
                 tracing::warn!(run = %key, %error, "can't be run here");
                 return self.end_here(key, &refused(failed::BEFORE_JOB, error.to_string()));
@@ -320,7 +303,7 @@ impl Agent {
             rerun: assignment.rerun,
             grant: assignment.grant,
             spec,
-            is_offered: false,
+            is_offered: true,
         };
         Ok((work, script))
     }
@@ -389,26 +372,18 @@ impl Agent {
         let after = Duration::from_millis(self.config.report_start_after_ms);
         let (mut batch, mut next) = (Batch { taken, ..Batch::default() }, POLL);
         for (&key, local) in self.runs.iter_mut().filter(|(key, _)| self.inbox.has(**key)) {
-            let is_offered = self.inbox.state(key).is_some();
             if let Some(exit) = local.exit.clone() {
                 // Sent again while the run is not withdrawn, because a crash of the storage may lose a report.
                 match &local.end_report {
                     Some(name) if !verify || exists(&dir.join(name))? => {}
-                    _ if is_offered => batch.ended.push(End { key, exit, is_vacant: local.is_vacant() }),
-                    _ => {
-                        local.end_report =
-                            Some(reports::send_single(&self.disk, &dir, host, &Report::Ended { key, exit })?)
-                    }
+                    _ => batch.ended.push(End { key, exit, is_vacant: local.is_vacant() }),
                 }
             } else if !local.start_reported {
                 let early = local.launched.map_or(Duration::ZERO, |at| after.saturating_sub(at.elapsed()));
                 let started = if early.is_zero() { self.spool.started(key)? } else { None };
                 match started {
                     None => next = next.min(if early.is_zero() { after } else { early }),
-                    Some(at_ms) if is_offered => batch.started.push((key, at_ms)),
-                    Some(at_ms) => {
-                        _ = reports::send_single(&self.disk, &dir, host, &Report::Started { key, at_ms })?
-                    }
+                    Some(at_ms) => batch.started.push((key, at_ms)),
                 }
                 local.start_reported = started.is_some();
             }

@@ -107,7 +107,7 @@ impl Agent {
                     continue;
                 }
             }
-            self.accept(assignment, true)?;
+            self.accept(assignment)?;
             let Some(local) = self.runs.get_mut(&key).filter(|local| local.exit.is_none()) else { continue };
             local.lane = lane;
             taken.push(key);

@@ -140,8 +140,7 @@ impl Backlog {
         self.by_owner.values().flatten().take(INTAKE_MAX).map(|(_, name)| name.as_str())
     }
 
-    /// Notes that a request was taken out of turn.
-    pub fn forget(&mut self, name: &str) {
+    fn forget(&mut self, name: &str) {
         self.waiting.remove(name);
     }
 

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use files::layout::{Layout, exists};
+use files::layout::Layout;
 use files::{Error, Result};
 use plan::JobId;
 use queue::claims;
@@ -77,9 +77,7 @@ impl Master {
         self.commit()?;
         let first = self.queue.accepted.first_gap(1);
         if first > self.cleanup.first_id {
-            if self.has_new_formats()? {
-                self.closed.close_below(&self.disk, &self.layout, first)?;
-            }
+            self.closed.close_below(&self.disk, &self.layout, first)?;
             claims::set_first_id(&self.disk, &self.layout, first)?;
             self.cleanup.first_id = first;
         }
@@ -96,11 +94,7 @@ impl Master {
             // A flood may have kept the master from a complete submission.
             let taken = self.take_claim(id, &mut Keys::default());
             self.go_on_after(taken, "an expired claim cannot be read")?;
-            let is_submitted = match exists(&self.layout.submitted(id)) {
-                Err(error) if error.is_denied() => false,
-                other => other?,
-            };
-            if let Some(record) = self.queue.abandon(id).filter(|_| !is_submitted) {
+            if let Some(record) = self.queue.abandon(id) {
                 tracing::info!(job = id.0, "the claim of a job number has expired without a submission");
                 self.decide(record)?;
             }

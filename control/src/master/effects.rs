@@ -1,17 +1,14 @@
 //! Carries out the effects of records. Each is idempotent, because a crash may repeat it.
 
 use std::collections::BTreeSet;
-use std::io::ErrorKind::{NotFound, PermissionDenied, ResourceBusy, StaleNetworkFileHandle};
-use std::path::Path;
 
-use files::sealed::{self, MESSAGE_MAX};
-use files::{Error, Result, disk, version};
+use files::{Result, disk};
 use ha::contender;
 use plan::config::queues::QueueConfig;
-use plan::{Delivery, Effect, Job, JobId, Order, Run, RunKey, Share};
+use plan::{Effect, Job, JobId, Run, RunKey, Share};
 use queue::grant::Grant;
 use queue::mailbox;
-use queue::message::{ASSIGNMENT, Assignment, LOCK_SUFFIX, QueueView, order_name, parse_assigned};
+use queue::message::{Assignment, LOCK_SUFFIX, QueueView};
 use queue::paths::QueuePaths;
 
 use super::Master;
@@ -21,45 +18,18 @@ impl Master {
     pub(super) fn carry_out(&mut self, effects: Vec<Effect>) -> Result<()> {
         let mut mailboxes = BTreeSet::new();
         for effect in effects {
-            let has_file = |key, host: &String| self.assigned.contains(&(key, host.clone()));
-            let is_offered =
-                |key| self.queue.live(key).is_some_and(|(_, run)| run.delivery != Delivery::Assigned);
             match effect {
                 Effect::Accept(job) if self.cleanup.unspooled.contains(&job) => {}
-                Effect::Accept(job) => self.accept(job)?,
+                Effect::Accept(job) => self.spool_old_submission(job)?,
                 Effect::Fence(key, host) => self.fence(key, &host)?,
                 Effect::Drop(job) => self.cleanup.drop_job(job),
-                Effect::Assign(key, host) if !is_offered(key) => self.assign(key, &host)?,
-                Effect::Order(key, host, order) if has_file(key, &host) => self.order(key, host, order)?,
-                Effect::Withdraw(key, host) if has_file(key, &host) => self.withdraw(key, &host)?,
                 Effect::Assign(_, host)
                 | Effect::Order(_, host, _)
                 | Effect::Withdraw(_, host)
                 | Effect::Refresh(host) => _ = mailboxes.insert(host),
             }
         }
-        if self.hosts.cluster_version >= version::SCHEDULER {
-            self.publish_mailboxes(mailboxes)
-        } else {
-            Ok(())
-        }
-    }
-
-    /// Moves an accepted submission from `incoming` into the spool.
-    pub(super) fn accept(&self, job: JobId) -> Result<()> {
-        match self.disk.rename(&self.layout.submitted(job), &self.layout.spooled(job)) {
-            // Its owner has removed it, replaced it or mounted over it. The agent reports that it is missing.
-            Err(Error::Io { why, .. })
-                if matches!(
-                    why.kind(),
-                    NotFound | PermissionDenied | ResourceBusy | StaleNetworkFileHandle
-                ) =>
-            {
-                tracing::warn!(%job, %why, "the submission has changed between reading and accepting it");
-                Ok(())
-            }
-            other => other,
-        }
+        self.publish_mailboxes(mailboxes)
     }
 
     /// What a host needs for its part of a run.
@@ -94,58 +64,15 @@ impl Master {
         }
     }
 
-    /// Gives a host a run as a file of its own, which release 0.2.0 reads. The run's orders are then files too.
-    fn assign(&mut self, key: RunKey, host: &str) -> Result<()> {
-        // A run that ended or was forced out in the same round needs no assignment any more.
-        let Some((job, run)) = self.queue.live(key).filter(|(_, run)| run.is_on(host)) else { return Ok(()) };
-        let (dir, name) = (self.layout.assign(host), key.to_string());
-        let bytes = sealed::seal_json(ASSIGNMENT, &self.assignment(key, job, run, host))?;
-        self.assigned.insert((key, host.to_owned()));
-        // After a crash it may be there, whole or not: it isn't synced when it is written. (The agent syncs the directory before it
-        // acts on a name in it, and then keeps its own copy.)
-        let there = self.recovering
-            && disk::read_bounded(&dir.join(&name), MESSAGE_MAX).is_ok_and(|found| found.bytes == bytes);
-        if there { Ok(()) } else { self.publish_if_dir(&dir, &name, &bytes) }
-    }
-
-    fn order(&mut self, key: RunKey, host: String, order: Order) -> Result<()> {
-        let (dir, name) = (self.layout.assign(&host), order_name(key, order));
-        if self.queue.live(key).is_some_and(|(_, run)| run.is_on(&host) && run.has_order(order, &host)) {
-            self.ordered.insert((key, host, order));
-            return self.publish_if_dir(&dir, &name, b"");
-        }
-        if self.ordered.remove(&(key, host, order)) { self.disk.remove(&dir.join(name)) } else { Ok(()) }
-    }
-
-    /// A host's directories may have been removed by the administrator, as he does with a dead machine.
-    fn publish_if_dir(&self, dir: &Path, name: &str, bytes: &[u8]) -> Result<()> {
-        match self.disk.publish_unsynced(dir, name, bytes, 0o644) {
-            Err(e) if e.is_not_found() => {
-                tracing::warn!(dir = %dir.display(), name, "the host's directory is missing, so the file is not sent");
-                Ok(())
-            }
-            other => other,
-        }
-    }
-
     /// Returns when the run can no longer start, and its processes can no longer change the filesystem.
     ///
-    /// The shepherd takes its lock and then looks for its assignment. This removes the assignment and then looks for
+    /// The shepherd takes its lock and then reads the mailbox. This removes the run from the mailbox and then looks for
     /// the lock, so at least one of the two sees the other.
     fn fence(&mut self, key: RunKey, host: &str) -> Result<()> {
-        self.disk.remove(&self.layout.assign(host).join(key.to_string()))?;
         self.prune_mailbox(host)?;
         let lock = self.layout.run_lock(host, key);
         contender::fence(&lock)?;
         self.disk.remove(&lock)
-    }
-
-    /// The agent keeps what it knows of a run for as long as the assignment is there.
-    fn withdraw(&mut self, key: RunKey, host: &str) -> Result<()> {
-        let assign = self.layout.assign(host);
-        self.assigned.remove(&(key, host.to_owned()));
-        self.disk.remove(&assign.join(key.to_string()))?;
-        Order::ALL.into_iter().try_for_each(|order| self.order(key, host.to_owned(), order))
     }
 
     /// Removes what a crash kept from being removed: a master before us decided it and could not carry it out.
@@ -163,21 +90,13 @@ impl Master {
             // Before the listing, which must find the lock of each run that could still begin.
             self.prune_mailbox(&host)?;
             for name in disk::names(&dir)? {
-                if name == mailbox::NAME {
-                    with_mailbox.push(host.clone());
-                    continue;
+                match name.strip_suffix(LOCK_SUFFIX).and_then(|run| run.parse().ok()) {
+                    Some(key) if self.queue.live(key).is_some_and(|(_, run)| run.is_on(&host)) => {}
+                    Some(key) => self.fence(key, &host)?,
+                    None if name == mailbox::NAME => with_mailbox.push(host.clone()),
+                    // It may be the file of a run of release 0.2.0, which an agent of 0.3.0 needs until the mailbox has the run.
+                    None => self.handled.push(dir.join(name)),
                 }
-                let Some((key, order)) = parse_assigned(name.strip_suffix(LOCK_SUFFIX).unwrap_or(&name))
-                else {
-                    self.discard(&dir.join(name))?;
-                    continue;
-                };
-                match self.queue.live(key).filter(|(_, run)| run.is_on(&host)) {
-                    Some((_, run)) if order.is_none_or(|order| run.has_order(order, &host)) => continue,
-                    Some(_) => {}
-                    None => self.fence(key, &host)?,
-                }
-                self.disk.remove(&dir.join(name))?;
             }
         }
         self.clean_up_spool().map(|()| with_mailbox)

@@ -4,14 +4,14 @@
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use files::disk::{self, Disk};
 use files::layout::Layout;
 use files::watch::Changes;
 use files::{drop_box, sealed, version};
-use plan::allocation::Drain;
-use plan::{Command, JobId, Switch};
+use plan::{Command, JobId};
 use queue::paths::QueuePaths;
 use queue::{claims, inbox, submission};
 use vm::messages::{Action, REQUESTS, Request};
@@ -20,7 +20,7 @@ use vm::state::Machines;
 
 use super::{Dir, Master};
 use crate::config::{CLAIM_AGE_MAX_S, UNFINISHED_AGE_MAX_S};
-use crate::testing::{cluster, signed, spec, submit, submit_unsigned};
+use crate::testing::{cluster, signed, spec, submit, submit_unsigned, unsigned};
 
 fn master_of(layout: &Layout) -> Master {
     Master::for_test(layout, Disk::default()).unwrap()
@@ -51,9 +51,8 @@ fn swap_for_a_directory(path: &Path) {
 
 /// Writes a submission without a proof, as the `qsub` of release 0.2.0 does.
 fn submit_without_proof(layout: &Layout) -> JobId {
-    let id = claims::claim(layout).unwrap();
-    files::publish(&layout.submitted(id), &submission::encode(&spec(id.0), b"true\n").unwrap(), 0o600)
-        .unwrap();
+    let id = claims::Claim::new(layout).unwrap().id;
+    files::publish(&layout.submitted(id), &unsigned(id.0), 0o600).unwrap();
     id
 }
 
@@ -76,7 +75,7 @@ fn a_claim_counts_only_with_its_owners_signature_for_its_number() {
         claim.id
     };
     let honest = submit(&layout);
-    fill(&|id| submission::encode(&spec(id), b"true\n").unwrap());
+    fill(&unsigned);
     fill(&|_| fs::read(layout.claim(honest)).unwrap());
     let borrowed = fill(&|id| signed(&layout, &spec(id)));
     chown(layout.claim(borrowed), Some(1), None).unwrap();
@@ -123,7 +122,6 @@ fn a_file_under_the_name_of_a_moved_claim_replaces_no_submission() {
 fn a_control_directory_of_0_2_0_accepts_only_untouched_submissions_without_a_proof() {
     let (dir, layout) = cluster();
     fs::remove_file(layout.proofs_marker()).unwrap();
-    version::simulate(layout.root(), 3).unwrap();
     let [honest, linked, shared, linked_claim] = [(); 4].map(|()| submit_without_proof(&layout));
     fs::hard_link(layout.submitted(linked), dir.path().join("a")).unwrap();
     fs::set_permissions(layout.submitted(shared), Permissions::from_mode(0o660)).unwrap();
@@ -134,44 +132,55 @@ fn a_control_directory_of_0_2_0_accepts_only_untouched_submissions_without_a_pro
 }
 
 #[test]
-fn proofs_are_required_after_the_finalization() {
+fn requests_of_0_2_0_are_taken_once() {
     let (_dir, layout) = cluster();
     fs::remove_file(layout.proofs_marker()).unwrap();
     version::simulate(layout.root(), 3).unwrap();
-    let mut master = master_of(&layout);
-    let first_id = || fs::read_to_string(layout.jobs().join("first-id")).unwrap();
-    let before = submit_without_proof(&layout);
-    settle(&mut master);
-    master.tick().unwrap();
-    assert!(!layout.requires_proofs().unwrap() && first_id() == "2\n");
-
-    // No change is reported, so only a listing finds this one.
+    let first_id = layout.jobs().join("first-id");
+    fs::write(&first_id, "7\n").unwrap();
     let waiting = submit_without_proof(&layout);
-    version::simulate(layout.root(), 4).unwrap();
-    (0..3).for_each(|_| master.tick().unwrap());
-    assert!(!layout.requires_proofs().unwrap() && first_id() == "2\nformat 2\n");
+    let mut master = master_of(&layout);
+    master.tick().unwrap();
+    assert!(!layout.requires_proofs().unwrap());
+    assert_eq!(fs::read_to_string(first_id).unwrap(), "7\nformat 2\n");
+    // No change is reported, so only a listing finds the submission.
     master.step(&Changes::default()).unwrap();
     master.tick().unwrap();
     assert!(layout.requires_proofs().unwrap());
 
     submit_without_proof(&layout);
+    let signed = submit(&layout);
     settle(&mut master);
-    assert_eq!(Vec::from_iter(master.queue.jobs.keys().copied()), [before, waiting]);
+    assert_eq!(Vec::from_iter(master.queue.jobs.keys().copied()), [waiting, signed]);
 }
 
 #[test]
-fn a_command_of_format_4_waits_for_the_finalization() {
+fn requests_of_format_5_wait_for_the_finalization() {
     let (_dir, layout) = cluster();
-    version::simulate(layout.root(), 3).unwrap();
-    let mut master = master_of(&layout);
-    let switch = Switch::Drained(Drain { reason: "fan".into(), ..Drain::default() });
-    inbox::hand_in(&layout, &[Command::Switch { queue: "all.q".into(), host: Some("n".into()), switch }])
-        .unwrap();
-    settle(&mut master);
-    assert!(master.queue.switches.is_empty());
+    // Its sender's mount knows of the finalization, and the master's does not.
+    let early = submit(&layout);
     version::simulate(layout.root(), 4).unwrap();
+    let claim = claims::Claim::new(&layout).unwrap();
+    let mut with_new_field = spec(claim.id.0);
+    with_new_field.request.tmp_bytes = 1;
+    claim.fill(&Disk::default(), &layout, &signed(&layout, &with_new_field)).unwrap();
+    let plain = submit(&layout);
+    let mut master = master_of(&layout);
     settle(&mut master);
-    assert!(master.queue.switches["all.q"].of("n").drain.is_some());
+    let mut altered = master.queue.jobs[&plain].new.clone();
+    Arc::make_mut(&mut altered.request).tmp_bytes = 1;
+    inbox::hand_in(&layout, &[Command::Alter(Box::new(altered))]).unwrap();
+    settle(&mut master);
+    let tmp_of_jobs = |master: &Master| {
+        Vec::from_iter(master.queue.jobs.iter().map(|(id, job)| (*id, job.new.request.tmp_bytes)))
+    };
+    assert_eq!(tmp_of_jobs(&master), [(plain, 0)]);
+
+    version::simulate(layout.root(), 5).unwrap();
+    master.tick().unwrap();
+    while master.step(&Changes::default()).unwrap() {}
+    assert_eq!(tmp_of_jobs(&master), [(early, 0), (claim.id, 1), (plain, 1)]);
+    assert_eq!(entries(&layout.rejected()), 0);
 }
 
 #[test]
@@ -204,22 +213,13 @@ fn a_command_finds_a_submission_that_the_master_has_not_seen() {
 #[test]
 fn removing_a_claim_does_not_give_its_number_to_the_next_submitter() {
     let (_dir, layout) = cluster();
-    let _keeps_first_id_back = claims::claim(&layout).unwrap();
+    let _keeps_first_id_back = claims::Claim::new(&layout).unwrap().id;
     let (first, mut master) = (submit(&layout), master_of(&layout));
     settle(&mut master);
     fs::remove_file(layout.ids().join(first.to_string())).unwrap();
     submit(&layout);
     settle(&mut master);
     assert_eq!(master.queue.jobs.len(), 2);
-}
-
-#[test]
-fn a_submission_that_has_replaced_a_bad_file_is_not_rejected_in_its_place() {
-    let (_dir, layout) = cluster();
-    let (job, mut master) = (submit_unsigned(&layout), master_of(&layout));
-    master.reject_submission(job, "the file before this one was bad").unwrap();
-    settle(&mut master);
-    assert!(master.queue.jobs.contains_key(&job));
 }
 
 /// The user acts between the master's reading of a file and its next use of the name.
@@ -288,7 +288,8 @@ fn a_vm_needs_a_proven_request_and_a_directory_that_only_its_owner_can_write() {
 #[test]
 fn a_claim_is_closed_after_half_an_hour_and_abandoned_after_an_hour() {
     let (_dir, layout) = cluster();
-    let (id, mut master, start) = (claims::claim(&layout).unwrap(), master_of(&layout), Instant::now());
+    let (id, mut master, start) =
+        (claims::Claim::new(&layout).unwrap().id, master_of(&layout), Instant::now());
     let half = CLAIM_AGE_MAX_S / 2;
     for (seconds, closed, abandoned) in [
         (0, 0, false),

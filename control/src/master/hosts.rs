@@ -39,8 +39,6 @@ pub(super) struct Hosts {
     pub planned: BTreeMap<String, Host>,
     /// Hosts that are yet to be asked for a heartbeat.
     to_ping: Vec<String>,
-    /// The cluster version as last read.
-    pub cluster_version: u16,
 }
 
 #[derive(Debug)]
@@ -95,7 +93,6 @@ impl Master {
 
     /// Learns of the hosts at the start of a term.
     pub(super) fn meet_hosts(&mut self) -> Result<()> {
-        self.exclude_old_agents()?;
         let mut names = disk::names(&self.layout.status())?;
         names.extend(
             self.queue
@@ -113,25 +110,11 @@ impl Master {
         Ok(())
     }
 
-    /// Reads the cluster version while it can still rise, and applies it to the hosts.
-    pub(super) fn exclude_old_agents(&mut self) -> Result<()> {
-        if self.hosts.cluster_version >= version::PROGRAM {
-            return Ok(());
+    /// Applies a new cluster version to the hosts.
+    pub(super) fn exclude_old_agents(&mut self) {
+        for name in self.hosts.planned.keys().cloned().collect::<Vec<_>>() {
+            self.set_availability(&name, Instant::now());
         }
-        let current = version::of_cluster(self.layout.root())?;
-        if current > self.hosts.cluster_version {
-            self.hosts.cluster_version = current;
-            for name in self.hosts.planned.keys().cloned().collect::<Vec<_>>() {
-                self.set_availability(&name, Instant::now());
-            }
-        }
-        Ok(())
-    }
-
-    /// Whether the cluster has the version that the scheduler's format 4 needs.
-    pub(super) fn has_new_formats(&mut self) -> Result<bool> {
-        self.exclude_old_agents()?;
-        Ok(self.hosts.cluster_version >= version::SCHEDULER)
     }
 
     /// Whether a host that is not down has sent no heartbeat in this term yet.
@@ -177,7 +160,7 @@ impl Master {
         let silent = known.silent_for(now);
         if let Some(status) = &known.status {
             let is_alive = known.heard && silent < self.failover.now.host_timeout / 2;
-            let is_old = status.protocol.unwrap_or(version::UNSTATED) < self.hosts.cluster_version;
+            let is_old = status.protocol.unwrap_or(version::UNSTATED) < self.cluster_version;
             if is_old && is_alive && !known.is_reported_old {
                 tracing::warn!(
                     host = name,
@@ -363,22 +346,43 @@ mod tests {
     #[test]
     fn an_agent_below_the_cluster_version_keeps_its_runs_and_gets_no_more() {
         let (_dir, layout) = cluster();
-        version::simulate(layout.root(), 3).unwrap();
+        version::simulate(layout.root(), 4).unwrap();
         std::fs::create_dir_all(layout.assign("n")).unwrap();
         let mut master = Master::for_test(&layout, Disk::default()).unwrap();
         master.decide(Record::Submitted(new_job(1, None))).unwrap();
-        beat_as(&mut master, 1, None);
+        beat_as(&mut master, 1, Some(4));
         assert_eq!(master.runs_on("n"), 1);
 
-        version::simulate(layout.root(), 4).unwrap();
+        version::simulate(layout.root(), 5).unwrap();
         master.decide(Record::Submitted(new_job(2, None))).unwrap();
         master.scan().unwrap();
-        beat_as(&mut master, 2, None);
+        beat_as(&mut master, 2, Some(4));
         assert_eq!(master.runs_on("n"), 1);
         assert!(master.queue.down.is_empty() && master.hosts.known["n"].is_reported_old);
 
         beat(&mut master, 3);
-        assert!(layout.assign("n").join("1.1.1").exists() && listed(&master) == ["2.1.1"]);
+        assert_eq!(listed(&master), ["1.1.1", "2.1.1"]);
+    }
+
+    #[test]
+    fn a_run_of_0_2_0_moves_into_the_mailbox() {
+        let (_dir, layout) = cluster();
+        std::fs::create_dir_all(layout.assign("n")).unwrap();
+        let mut master = Master::for_test(&layout, Disk::default()).unwrap();
+        let key = "1.1.1".parse().unwrap();
+        let delivery = plan::Delivery::Assigned;
+        let assigned =
+            Record::Dispatched { key, host: "n".into(), allocation: Default::default(), at_ms: 0, delivery };
+        master.journal.append(&[Record::Submitted(new_job(1, None)), assigned]).unwrap();
+        std::fs::write(layout.assign("n").join("1.1.1"), "").unwrap();
+
+        let master = Master::for_test(&layout, Disk::default()).unwrap();
+        assert_eq!(
+            Mailbox::read(&layout.assign("n")).unwrap().runs[&key].state,
+            queue::mailbox::State::Taken
+        );
+        assert_eq!(disk::names(&layout.assign("n")).unwrap(), [queue::mailbox::NAME]);
+        assert_eq!(recover::view(&layout).unwrap().queue.jobs, master.queue.jobs);
     }
 
     #[test]

@@ -1,22 +1,21 @@
 //! Accepts or rejects the submissions in `ids` and the files in `incoming`. They are untrusted input.
 
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use files::clock::now_ms;
 use files::disk::Found;
 use files::drop_box::Request;
-use files::layout::exists;
 use files::sealed::MESSAGE_MAX;
 use files::watch::Changes;
-use files::{At, Error, Result, disk, shown};
+use files::{At, Error, Result, disk, shown, version};
 use plan::ids::plain_number;
-use plan::{Actor, Command, JobId, NewJob, Queue, Refusal, Switch};
+use plan::{Actor, Command, JobId, NewJob, Queue, Refusal};
 use queue::limits::{ID_WINDOW, SUBMISSION_MAX};
-use queue::message::{COMMAND_PREFIX, JOB_PREFIX};
+use queue::message::COMMAND_PREFIX;
 use queue::paths::QueuePaths;
 use queue::submission::Keys;
-use queue::{claims, inbox, submission};
+use queue::{inbox, submission};
 
 use super::backlog::job_of;
 use super::{Dir, Master};
@@ -25,7 +24,7 @@ use super::{Dir, Master};
 const OUT_OF_TURN_MAX: usize = 16;
 
 /// Separates a bad file, whose error is the inner one, from a file that could not be read.
-fn verdict<T>(result: Result<T>) -> Result<Result<T, String>> {
+pub(super) fn verdict<T>(result: Result<T>) -> Result<Result<T, String>> {
     match result {
         Err(error @ (Error::Format { .. } | Error::Newer { .. })) => Ok(Err(error.to_string())),
         other => other.map(Ok),
@@ -46,18 +45,12 @@ fn job_named_by(command: &Command) -> Option<JobId> {
     }
 }
 
-/// Whether a command leads to a record that a master of release 0.2.0 cannot read.
-fn needs_new_formats(command: &Command) -> bool {
-    matches!(
-        command,
-        Command::Signal { .. }
-            | Command::LimitTime { .. }
-            | Command::Switch { switch: Switch::Drained(_), .. }
-    )
+fn needs_format_5(command: &Command) -> bool {
+    matches!(command, Command::Alter(new) if new.needs_format_5().is_some())
 }
 
 /// Whether a submission with this number can still be accepted.
-fn is_open(queue: &Queue, id: JobId) -> bool {
+pub(super) fn is_open(queue: &Queue, id: JobId) -> bool {
     !queue.accepted.contains(id.0) && id.0 < queue.accepted.first_gap(1).saturating_add(ID_WINDOW)
 }
 
@@ -69,9 +62,9 @@ impl Master {
         while let Some(name) = self.incoming.take() {
             let path = self.layout.incoming().join(&name);
             let taken = match job_of(&name) {
-                Some(id) => self.take_submission(id),
+                Some(id) => self.take_old_submission(id),
                 None if name.starts_with(COMMAND_PREFIX) => self.take_command(&path),
-                None => self.reject(&path, "it is neither a submission nor a command").map(drop),
+                None => self.reject(&path, "it is neither a submission nor a command"),
             };
             self.go_on_after(taken, "an incoming file stays until the next scan")?;
         }
@@ -95,7 +88,7 @@ impl Master {
         let is_open = |name: &str| plain_number(name).is_some_and(|id| is_open(queue, JobId(id)));
         self.claims.begin_round_among(changes, Dir::Claims, is_open)?;
         let upcoming: Vec<JobId> = self.claims.upcoming().filter_map(plain_number).map(JobId).collect();
-        if !upcoming.is_empty() && self.has_new_formats()? {
+        if !upcoming.is_empty() {
             self.closed.close_many(&self.disk, &self.layout, &upcoming)?;
         }
         let mut keys = Keys::default();
@@ -108,7 +101,7 @@ impl Master {
 
     /// Closes a number whose claim has content, and takes that content if it is complete.
     pub(super) fn take_claim(&mut self, id: JobId, keys: &mut Keys) -> Result<()> {
-        if !is_open(&self.queue, id) || !self.has_new_formats()? {
+        if !is_open(&self.queue, id) {
             return Ok(());
         }
         self.closed.close(&self.disk, &self.layout, id)?;
@@ -119,6 +112,13 @@ impl Master {
         let judged =
             keys.authenticate(&self.layout, &file, &path).and_then(|()| self.judge(id, &file, &path));
         let record = match verdict(judged)? {
+            Ok(new)
+                if self.waits_for_finalization(|cluster| {
+                    submission::is_newer_than(&file, cluster) || new.needs_format_5().is_some()
+                })? =>
+            {
+                return Ok(());
+            }
             Ok(new) => {
                 self.cleanup.unspooled.insert(id);
                 self.queue.submit(new)
@@ -131,63 +131,18 @@ impl Master {
         record.map_or(Ok(()), |record| self.decide(record))
     }
 
-    /// Takes a submission in `incoming`, which is how `qsub` hands it in below cluster version 4.
-    fn take_submission(&mut self, id: JobId) -> Result<()> {
-        if self.queue.accepted.contains(id.0) {
-            return self.taken_before(id);
+    /// Whether a request is too new for the cluster version. Its file then stays, because its sender's mount may have learnt
+    /// of the finalization before this one. `is_too_new` is asked only below version 5.
+    fn waits_for_finalization(&mut self, is_too_new: impl FnOnce(u16) -> bool) -> Result<bool> {
+        if self.cluster_version >= version::SCHEDULER_5 || !is_too_new(self.cluster_version) {
+            return Ok(false);
         }
-        let read = Request::read(&self.layout, &self.layout.submitted(id), SUBMISSION_MAX);
-        let request = match disk::optional(verdict(read))? {
-            Some(Ok(request)) => request,
-            Some(Err(reason)) => return self.reject_submission(id, &reason),
-            None => return Ok(()),
-        };
-        match verdict(self.judge_incoming(id, &request))? {
-            Ok(new) => self.queue.submit(new).map_or(Ok(()), |record| self.decide(record))?,
-            Err(reason) => self.reject_submission(id, &reason)?,
-        }
-        self.handled.extend(request.proof);
-        Ok(())
-    }
-
-    /// Handles a number that is already used: a crash has left the file here, or a user is reusing an old number.
-    pub(super) fn taken_before(&mut self, id: JobId) -> Result<()> {
-        let path = self.layout.submitted(id);
-        let Some(job) = self.queue.jobs.get(&id) else {
-            return self.reject(&path, "its number is used up").map(drop);
-        };
-        if self.cleanup.unspooled.contains(&id) || exists(&self.layout.spooled(id))? {
-            return self.reject(&path, "the job of this number was accepted before").map(drop);
-        }
-        match disk::optional(verdict(disk::read_bounded(&path, SUBMISSION_MAX)))? {
-            Some(Ok(found))
-                if found.uid == job.new.uid && submission::digest(&found.bytes) == job.new.digest =>
-            {
-                self.handled.push(files::drop_box::proof_path(&path, &found.bytes));
-                self.accept(id)
-            }
-            Some(_) => self.reject(&path, "it isn't what was accepted").map(drop),
-            None => Ok(()),
-        }
-    }
-
-    /// Validates a submission in `incoming`, and closes its number.
-    fn judge_incoming(&mut self, id: JobId, request: &Request) -> Result<NewJob> {
-        let path = self.layout.submitted(id);
-        let refuse = |reason: String| Error::Format { path: shown(&path), reason };
-        if !is_open(&self.queue, id) {
-            return Err(refuse("its number is out of bounds".into()));
-        }
-        let new = self.judge(id, &request.file, &path)?;
-        claims::close(&self.disk, &self.layout, id)?;
-        if !claims::is_claimed_by(&self.layout, id, request)? {
-            return Err(refuse(format!("number {id} wasn't claimed by its owner")));
-        }
-        Ok(new)
+        self.follow_cluster_version()?;
+        Ok(self.cluster_version < version::SCHEDULER_5)
     }
 
     /// Validates the content of a submission whose sender is known.
-    fn judge(&mut self, id: JobId, file: &Found, path: &Path) -> Result<NewJob> {
+    pub(super) fn judge(&mut self, id: JobId, file: &Found, path: &Path) -> Result<NewJob> {
         let refuse = |reason: String| Error::Format { path: shown(path), reason };
         let (spec, _) = submission::decode(&file.bytes, path)?;
         if spec.id != id {
@@ -210,16 +165,15 @@ impl Master {
     fn take_command(&mut self, path: &Path) -> Result<()> {
         let request = match disk::optional(verdict(Request::read(&self.layout, path, MESSAGE_MAX)))? {
             Some(Ok(request)) => request,
-            Some(Err(reason)) => return self.reject(path, &reason).map(drop),
+            Some(Err(reason)) => return self.reject(path, &reason),
             None => return Ok(()),
         };
         match verdict(inbox::decode(&request.file, path))? {
-            // The file stays, because its sender's mount may have learnt of the finalization before this one.
-            Ok(commands) if commands.iter().any(needs_new_formats) && !self.has_new_formats()? => {
+            Ok(commands) if self.waits_for_finalization(|_| commands.iter().any(needs_format_5))? => {
                 return Ok(());
             }
             Ok(commands) => self.obey(request.file.uid, &commands)?,
-            Err(reason) => _ = self.reject(path, &reason)?,
+            Err(reason) => self.reject(path, &reason)?,
         }
         self.handled.extend(request.proof.into_iter().chain([path.to_owned()]));
         Ok(())
@@ -244,48 +198,26 @@ impl Master {
     fn take_submissions_named_by(&mut self, commands: &[Command], actor: &Actor) -> Result<()> {
         let mut taken = 0;
         for id in commands.iter().filter_map(job_named_by) {
-            for (path, is_claim) in [(self.layout.claim(id), true), (self.layout.submitted(id), false)] {
-                if self.queue.accepted.contains(id.0) {
-                    break;
-                }
-                let entry = match path.symlink_metadata().at("stat", &path) {
-                    Err(error) if error.may_be_users_fault() => continue,
-                    other => other?,
-                };
-                let is_allowed = actor.is_operator || (entry.uid() == actor.uid && taken < OUT_OF_TURN_MAX);
-                if !is_allowed || entry.size() == 0 {
-                    continue;
-                }
+            if self.queue.accepted.contains(id.0) {
+                continue;
+            }
+            let path = self.layout.claim(id);
+            let entry = match path.symlink_metadata().at("stat", &path) {
+                Err(error) if error.may_be_users_fault() => continue,
+                other => other?,
+            };
+            let is_allowed = actor.is_operator || (entry.uid() == actor.uid && taken < OUT_OF_TURN_MAX);
+            if is_allowed && entry.size() > 0 {
                 taken += 1;
-                let outcome = if is_claim {
-                    self.take_claim(id, &mut Keys::default())
-                } else {
-                    self.incoming.forget(&format!("{JOB_PREFIX}{id}"));
-                    self.take_submission(id)
-                };
+                let outcome = self.take_claim(id, &mut Keys::default());
                 self.go_on_after(outcome, "a submission stays until the next scan")?;
             }
         }
         Ok(())
     }
 
-    /// Rejects the file under an unused number. The number's claimer may have replaced that file since it was read, so a
-    /// valid one is moved back.
-    pub(super) fn reject_submission(&mut self, id: JobId, reason: &str) -> Result<()> {
-        let path = self.layout.submitted(id);
-        let Some(moved) = self.reject(&path, reason)? else { return Ok(()) };
-        let read = disk::read_bounded(&moved, SUBMISSION_MAX);
-        let request = read.and_then(|file| Request::authenticate(&self.layout, &path, file));
-        if verdict(request.and_then(|request| self.judge_incoming(id, &request)))?.is_err() {
-            return Ok(());
-        }
-        tracing::info!(job = %id, "the rejected file is a newer, valid submission, and is moved back");
-        self.discard(&path)?;
-        self.disk.rename(&moved, &path)
-    }
-
-    /// Moves an unusable file into `rejected`, and returns its path there.
-    fn reject(&mut self, path: &Path, reason: &str) -> Result<Option<PathBuf>> {
+    /// Moves an unusable file into `rejected`.
+    pub(super) fn reject(&mut self, path: &Path, reason: &str) -> Result<()> {
         /// Leaves room for the unique prefix within the longest file name.
         const NAME_KEPT: usize = 32;
         let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -293,10 +225,10 @@ impl Master {
         match self.disk.rename(path, &kept) {
             Ok(()) => {
                 tracing::warn!(file = ?name, reason, "an incoming file is rejected");
-                Ok(Some(kept))
+                Ok(())
             }
-            Err(error) if error.is_not_found() => Ok(None),
-            failed => self.go_on_after(failed, "a rejected file cannot be moved").map(|()| None),
+            Err(error) if error.is_not_found() => Ok(()),
+            failed => self.go_on_after(failed, "a rejected file cannot be moved"),
         }
     }
 }

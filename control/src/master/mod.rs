@@ -16,6 +16,7 @@ mod cleanup;
 mod effects;
 mod elastic;
 mod hosts;
+mod inherited;
 mod intake;
 mod job_snapshots;
 mod mail;
@@ -24,7 +25,6 @@ mod offers;
 mod outcomes;
 mod owners;
 mod process;
-mod proofs;
 mod provider;
 mod rebuild;
 pub mod repair;
@@ -39,7 +39,6 @@ mod simulation;
 #[cfg(test)]
 mod unreadable;
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -47,7 +46,6 @@ use queue::masters::{self, ACTIVE};
 use queue::paths::QueuePaths;
 
 pub use process::run;
-pub use proofs::shut_out_old_masters;
 
 use files::clock::{SteadyClock, now_ms};
 use files::disk::Disk;
@@ -60,7 +58,7 @@ use ha::hook::{self, Event};
 use plan::config::DISPATCH_MAX;
 use plan::config::settings::{InForce, Settings};
 use plan::planner::{self, World};
-use plan::{Delivery, Effect, Order, Queue, Record, RunKey, accounting};
+use plan::{Effect, Queue, Record, accounting};
 use queue::journal::{self, Journal, Part};
 use queue::ledger::LedgerFile;
 use queue::message::{Active, MASTER};
@@ -94,6 +92,8 @@ pub(crate) struct Master {
     config: MasterConfig,
     layout: Layout,
     disk: Disk,
+    /// As last read.
+    cluster_version: u16,
     settings: Settings,
     /// The offers ahead may have been planned under other settings.
     has_new_settings: bool,
@@ -126,22 +126,17 @@ pub(crate) struct Master {
     claims: backlog::Backlog,
     closed: queue::claims::Closed,
     incoming: backlog::Backlog,
-    proofs: proofs::Proofs,
+    /// Set while this master takes the requests of release 0.2.0, which have no proof.
+    takes_unproven_until: Option<Instant>,
     /// About a user's entry that cannot be read, moved or removed.
     stuck_entry: WarnOnce,
     /// The last round has left reports.
     has_more_reports: bool,
-    /// The effects being carried out may have been carried out by the previous master.
-    recovering: bool,
     /// The mount makes each change of a name durable at once, because this process has a guarded lock.
     is_guarded: bool,
     streaks: offers::Streaks,
     /// When the last two submissions were accepted.
     last_submissions: [Option<Instant>; 2],
-    /// The runs that have a file of their own in a host's directory.
-    assigned: BTreeSet<(RunKey, String)>,
-    /// The orders that are files in the hosts' directories.
-    ordered: BTreeSet<(RunKey, String, Order)>,
     /// Something has changed since the last planning pass.
     needs_plan: bool,
     next_announcement: Instant,
@@ -151,19 +146,14 @@ pub(crate) struct Master {
 impl Master {
     /// Begins a term from what `follower` has read so far. The caller holds the lock.
     pub fn open(config: MasterConfig, layout: Layout, disk: Disk, follower: Follower) -> Result<Master> {
+        let cluster_version = version::of_cluster(layout.root())?;
         // Before anything is written, so that a mistake does not use up terms.
         let settings = InForce::load(&layout)?.settings;
         let recovered = follower.take_over(&disk, &layout)?;
         let mut ledger = LedgerFile::open(&disk, &layout)?;
         ledger.redo(&layout, recovered.ledgers.iter().map(|(_, ledger)| ledger))?;
         let part = Part { term: recovered.term + 1, part: 1 };
-        let journal = Journal::create(
-            &disk,
-            &layout.journal(),
-            part,
-            recovered.seq + 1,
-            version::of_cluster(layout.root())?,
-        )?;
+        let journal = Journal::create(&disk, &layout.journal(), part, recovered.seq + 1, cluster_version)?;
         let now = Instant::now();
         let mut master = Master {
             owners: owners::Owners::new(&recovered.queue),
@@ -176,7 +166,8 @@ impl Master {
             claims: backlog::Backlog::of_claims(layout.ids()),
             closed: Default::default(),
             incoming: backlog::Backlog::new(layout.incoming()),
-            proofs: proofs::Proofs::Optional,
+            takes_unproven_until: None,
+            cluster_version,
             layout,
             disk,
             settings,
@@ -196,12 +187,9 @@ impl Master {
             handled: Vec::new(),
             stuck_entry: WarnOnce::default(),
             has_more_reports: false,
-            recovering: true,
             is_guarded: false,
             streaks: offers::Streaks::default(),
             last_submissions: [None; 2],
-            assigned: BTreeSet::new(),
-            ordered: BTreeSet::new(),
             needs_plan: true,
             next_announcement: now,
             next_tick: now,
@@ -210,12 +198,13 @@ impl Master {
         master.read_settings()?;
         let with_mailbox = master.clean_up_after_crash()?;
         master.meet_hosts()?;
+        master.inherit()?;
         let mut outstanding = master.queue.outstanding();
         // A mailbox without runs is replaced only if it is damaged, so that a takeover does not write to every host.
         let is_damaged = |host: &String| queue::mailbox::Mailbox::read(&master.layout.assign(host)).is_err();
         outstanding.extend(with_mailbox.into_iter().filter(is_damaged).map(Effect::Refresh));
-        master.carry_out(outstanding)?;
-        master.recovering = false;
+        master.effects.extend(outstanding);
+        master.commit()?;
         master.announce_takeover()?;
         Ok(master)
     }
@@ -261,7 +250,7 @@ impl Master {
         if now >= self.next_announcement {
             self.announce()?;
         }
-        self.follow_cluster_version(now)?;
+        self.require_proofs_if_due(now)?;
         self.check_hosts(now)?;
         self.name_owners()?;
         self.clean_up(now)?;
@@ -304,6 +293,23 @@ impl Master {
         self.failover.accept(&self.layout)
     }
 
+    /// Reads the cluster version while it can still rise.
+    fn follow_cluster_version(&mut self) -> Result<()> {
+        if self.cluster_version >= version::PROGRAM {
+            return Ok(());
+        }
+        let current = version::of_cluster(self.layout.root())?;
+        if current <= self.cluster_version {
+            return Ok(());
+        }
+        self.cluster_version = current;
+        self.exclude_old_agents();
+        // Requests and settings may have waited for this version.
+        self.claims.begin_listing()?;
+        self.incoming.begin_listing()?;
+        self.read_settings()
+    }
+
     fn term(&self) -> u64 {
         self.journal.part().term
     }
@@ -317,6 +323,7 @@ impl Master {
             vms: &self.vms.tenants,
             groups,
             now_ms: now_ms(),
+            cluster_version: self.cluster_version,
         }
     }
 
@@ -326,7 +333,7 @@ impl Master {
             return Ok(false);
         }
         // After the intake, because a job with newer settings can arrive as soon as the version has risen.
-        self.exclude_old_agents()?;
+        self.follow_cluster_version()?;
         if !self.settings.access_lists.is_empty() {
             self.owners.refresh_groups(self.queue.counts().keys().copied());
         }
@@ -334,17 +341,11 @@ impl Master {
         for job in self.queue.cancelling() {
             self.queue.cancel_barred(job, now_ms()).map_or(Ok(()), |record| self.decide(record))?;
         }
-        let mut starts = planner::plan(self.world());
-        let is_offering = self.hosts.cluster_version >= version::SCHEDULER;
-        for record in &mut starts {
-            if let (Record::Dispatched { delivery, .. }, true) = (record, is_offering) {
-                *delivery = Delivery::Offered;
-            }
-        }
+        let starts = planner::plan(self.world());
         let more = starts.len() >= DISPATCH_MAX;
         starts.into_iter().try_for_each(|record| self.decide(record))?;
         planner::interventions(self.world()).into_iter().try_for_each(|record| self.decide(record))?;
-        if is_offering && !more {
+        if !more {
             self.plan_ahead()?;
         }
         self.needs_plan = more;
@@ -378,7 +379,7 @@ impl Master {
     /// Makes the round's decisions durable, then carries them out.
     fn commit(&mut self) -> Result<()> {
         let batch = std::mem::take(&mut self.batch);
-        self.journal.follow_version(self.hosts.cluster_version)?;
+        self.journal.follow_version(self.cluster_version)?;
         self.journal.append(&batch)?;
         self.tail += batch.len() as u64;
         let effects = std::mem::take(&mut self.effects);

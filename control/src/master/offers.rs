@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use files::clock::now_ms;
 use files::{Error, Result, disk};
-use plan::{Delivery, Exit, Job, Lane, NewJob, Order, Phase, Record, Run, RunKey, planner};
+use plan::{Exit, Job, Lane, NewJob, Order, Phase, Record, Run, RunKey, planner};
 use queue::mailbox::{Entry, Mailbox, Offer, Stamp, State, lane_name};
 use queue::paths::QueuePaths;
 
@@ -77,9 +77,7 @@ impl Master {
         }
         let mut mailboxes: BTreeMap<String, Mailbox> =
             hosts.into_iter().map(|host| (host, Mailbox::default())).collect();
-        let is_meant = |run: &Run| {
-            run.delivery != Delivery::Assigned && run.hosts().any(|host| mailboxes.contains_key(host))
-        };
+        let is_meant = |run: &Run| run.hosts().any(|host| mailboxes.contains_key(host));
         let mut runs: Vec<_> = self.queue.all_runs().filter(|(_, _, run)| is_meant(run)).collect();
         runs.sort_by_key(|(key, job, run)| plan::turn(*key, job, run));
         for ((key, job, run), turn) in runs.into_iter().zip(0..) {

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use files::layout::Layout;
 use files::names::check_host_name;
 use files::watch::{Changes, Interest, POLL, Watch};
-use files::{At, Error, Result, Stop, WarnOnce, shown, version};
+use files::{At, Error, Result, Stop, WarnOnce, shown};
 use ha::attributes::Reach;
 use ha::contender::Contender;
 use ha::failover::FailoverFile;
@@ -44,11 +44,6 @@ pub fn run(config: &MasterConfig, stop: &Stop) -> Result<()> {
     check_host_name(&config.hostname)?;
     let layout = Layout::new(&config.root);
     layout.cluster_id()?;
-    if !layout.requires_proofs()? && !version::allows(layout.root(), version::PROOFS)? {
-        tracing::warn!(
-            "requests without a proof of their sender are accepted until `brickyard upgrade finalize`"
-        );
-    }
     export::master(&[]);
     let mut warn_once = WarnOnce::default();
     while !stop.is_set() {

@@ -268,7 +268,7 @@ mod tests {
             host: "n".into(),
             allocation: Default::default(),
             at_ms: 0,
-            delivery: Default::default(),
+            delivery: plan::Delivery::Offered,
         }
     }
 
@@ -319,7 +319,7 @@ mod tests {
         let (_dir, layout) = cluster();
         write(&layout, 1, 1, &[Record::Submitted(new_job(1, None)), Record::Submitted(new_job(2, None))]);
         for (id, mode) in [(1, 0o600), (3, 0o660)] {
-            let bytes = submission::encode(&crate::testing::spec(id), b"true\n").unwrap();
+            let bytes = crate::testing::unsigned(id);
             files::publish(&layout.spool().join(id.to_string()), &bytes, mode).unwrap();
         }
         let part = layout.journal().join("0000000001.000001");

@@ -2,8 +2,8 @@
 //!
 //! Supervisors are played here (a run is a counter), users and time by a seeded generator; everything else is the code that
 //! serves. The master also takes steps between two acts of the agent, and declares the host down while it works. A power
-//! failure damages the unsynced files of the spool. Every second cluster begins at version 3, and is finalized on the way.
-//! From then on some jobs are Slurm's, and some depend on the outcome of others.
+//! failure damages the unsynced files of the spool. Every second cluster begins at version 4, and is finalized on the way.
+//! Some jobs are Slurm's, and some depend on the outcome of others.
 //!
 //! First anything may crash; then all is healed, and everything accepted must come to an end. A failure prints its seed;
 //! `BRICKYARD_SEED=n` plays that one alone, `BRICKYARD_SEEDS=n` so many instead of ten.
@@ -18,14 +18,14 @@ use fastrand::Rng;
 use files::clock::now_ms;
 use files::disk::{Disk, Faults};
 use files::layout::Layout;
-use files::{Error, Result, drop_box, version};
+use files::{Error, Result, version};
 use plan::accounting::{Details, Entry};
 use plan::dependency::{Dependency, Kind};
 use plan::{Command, Exit, JobId, RunKey, TaskId, TaskRange};
 use queue::mailbox::Mailbox;
 use queue::paths::QueuePaths;
 use queue::submission::Spec;
-use queue::{claims, inbox, recover, submission};
+use queue::{claims, inbox, recover};
 
 use crate::agent::{Agent, Launch};
 use crate::config::AgentConfig;
@@ -36,36 +36,17 @@ const SLOTS: u32 = 3;
 const HOST: &str = "node1";
 const NO_SUPERVISOR: &str = "the supervisor didn't begin in 3 tries";
 
-/// Crashes at the n-th disk operation from now on, or never if n is negative. Before each one it checks the assignments.
+/// Crashes at the n-th disk operation from now on, or never if n is negative.
 struct Crasher {
     left: AtomicI64,
     salt: AtomicU64,
-    layout: Layout,
     /// What happens elsewhere just before the next report.
     interlude: Mutex<Option<Box<dyn FnOnce() + Send>>>,
 }
 
 impl Crasher {
-    fn new(layout: &Layout) -> Arc<Crasher> {
-        let layout = layout.clone();
-        Arc::new(Crasher {
-            left: AtomicI64::new(-1),
-            salt: AtomicU64::new(0),
-            layout,
-            interlude: Mutex::default(),
-        })
-    }
-
-    /// An agent may read at any moment, so every assigned run must have its submission.
-    fn judge_assignments(&self) {
-        let Ok(names) = files::disk::names(&self.layout.assign(HOST)) else { return };
-        for key in names.iter().filter_map(|n| n.parse::<RunKey>().ok()) {
-            assert!(
-                self.layout.spooled(key.job).exists(),
-                "{key} is assigned and job {} isn't in the spool",
-                key.job
-            );
-        }
+    fn new() -> Arc<Crasher> {
+        Arc::new(Crasher { left: AtomicI64::new(-1), salt: AtomicU64::new(0), interlude: Mutex::default() })
     }
 
     fn arm(&self, acts: Option<u64>, salt: u64) {
@@ -79,7 +60,6 @@ impl Faults for Crasher {
         if let Some(interlude) = self.interlude.lock().unwrap().take_if(|_| act == "symlink") {
             interlude();
         }
-        self.judge_assignments();
         if self.left.load(Ordering::SeqCst) < 0 {
             return None;
         }
@@ -285,7 +265,8 @@ impl World {
         let root = dir.path().join("root");
         std::fs::create_dir(&root).unwrap();
         // An older kernel has no extended attributes there, and the cluster then begins at the newest version.
-        let _unsupported_is_fine = seed.is_multiple_of(2).then(|| version::simulate(&root, 3));
+        let _unsupported_is_fine =
+            seed.is_multiple_of(2).then(|| version::simulate(&root, version::PREVIOUS));
         crate::init(&root).unwrap();
         let layout = Layout::new(&root);
         World {
@@ -293,8 +274,8 @@ impl World {
             dir,
             master: None,
             agent: None,
-            master_crash: Crasher::new(&layout),
-            agent_crash: Crasher::new(&layout),
+            master_crash: Crasher::new(),
+            agent_crash: Crasher::new(),
             layout,
             shepherds: Shepherds::default(),
             accepted: BTreeMap::new(),
@@ -393,7 +374,8 @@ impl World {
         let mut hit: Vec<RunKey> = running.map(|(key, _)| key).collect();
         for dir in spool::run_dirs(&spool).unwrap() {
             let key: RunKey = dir.file_name().unwrap().to_str().unwrap().parse().unwrap();
-            if !spool::read_work(&dir).is_ok_and(|(work, _)| work.is_offered) {
+            // A run that has ended before it began has no such file, and its record is synced.
+            if spool::read_work(&dir).is_err() {
                 continue;
             }
             hit.extend(mailbox.runs.contains_key(&key).then_some(key));
@@ -420,33 +402,21 @@ impl World {
 
     /// As `qsub` does; it may die anywhere, then nothing was promised.
     fn submit(&mut self) {
-        let is_signed = version::allows(self.layout.root(), version::SCHEDULER).unwrap();
-        let claim = is_signed.then(|| claims::Claim::new(&self.layout).unwrap());
-        let id = claim.as_ref().map_or_else(|| claims::claim(&self.layout).unwrap(), |claim| claim.id);
+        let claim = claims::Claim::new(&self.layout).unwrap();
+        let id = claim.id;
         assert!(!self.accepted.contains_key(&id), "number {id} given out twice");
         let mut spec = crate::testing::spec(id.0);
         spec.array = if self.rng.u64(..3) == 0 { TaskRange::new(1, 1 + self.rng.u64(..15), 2) } else { None };
         spec.rerun = Some(self.rng.bool());
         spec.hold = self.rng.u64(..8) == 0;
-        if is_signed {
-            self.add_slurms_rules(&mut spec);
-        }
-        let crasher = Crasher::new(&self.layout);
+        self.add_slurms_rules(&mut spec);
+        let crasher = Crasher::new();
         let acts = (self.rng.u64(..5) == 0).then(|| self.rng.u64(..5));
         crasher.arm(acts, self.rng.u64(..) >> 8);
-        let (disk, path) = (Disk::faulty(crasher), self.layout.submitted(id));
+        let bytes = crate::testing::signed(&self.layout, &spec);
         // Complete and then dead before the answer: it may run, and it must run once if it does.
-        let is_complete = match claim {
-            Some(claim) => {
-                let bytes = crate::testing::signed(&self.layout, &spec);
-                claim.fill(&disk, &self.layout, &bytes).is_ok()
-                    || std::fs::read(self.layout.claim(id)).unwrap() == bytes
-            }
-            None => {
-                let bytes = submission::encode(&spec, b"true\n").unwrap();
-                drop_box::publish(&disk, &path, &bytes, std::fs::File::sync_all).is_ok() || path.exists()
-            }
-        };
+        let is_complete = claim.fill(&Disk::faulty(crasher), &self.layout, &bytes).is_ok()
+            || std::fs::read(self.layout.claim(id)).unwrap() == bytes;
         if is_complete {
             self.accepted.insert(id, spec.array.unwrap_or(TaskRange::SINGLE));
             if spec.rerun == Some(true) {

@@ -147,11 +147,4 @@ fn a_list_of_tasks_runs_those_tasks() {
     assert_eq!(c.ok("grep '' log_*"), "log_0001.out:4\nlog_0005.out:4\nlog_0009.out:4\nlog_0010.out:4\n");
     eventually("the job is over", || c.states(1).is_empty().then_some(()));
     assert_eq!(c.wait_accounted(1, 4).len(), 4);
-
-    let old = Cluster::new(1);
-    files::version::simulate(&old.root(), 3).unwrap();
-    for directive in ["--array=1,2,4", "--output=%3j"] {
-        old.script("job", &format!("#SBATCH {directive}\ntrue\n"));
-        assert!(old.sh("qsub job").err.contains("upgrade finalize"), "{directive}");
-    }
 }

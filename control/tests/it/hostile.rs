@@ -50,46 +50,29 @@ fn nobody_submits_for_somebody_else() {
         return;
     }
     let mut c = Cluster::new(1);
-    // `master::hostile` tests the signed submissions of later versions.
-    files::version::simulate(&c.root(), 3).unwrap();
     let incoming = c.root().join("jobs/incoming");
+    let claim = |id: u64| c.root().join(format!("jobs/ids/{id}"));
     // A real submission of root's, as a template.
     let id = c.submit(&["-o", "out"], "id -u >> ran\n");
-    let bytes = std::fs::read(incoming.join(format!("job.{id}"))).unwrap();
-    let nobodys = |name: &str, bytes: &[u8]| {
-        let path = incoming.join(name);
-        let mut file = std::fs::File::create(&path).unwrap();
-        file.write_all(bytes).unwrap();
+    let bytes = std::fs::read(claim(id)).unwrap();
+    // Copies of another user have neither that user's signature nor a proof.
+    for path in [claim(12), incoming.join("job.13")] {
+        std::fs::File::create(&path).unwrap().write_all(&bytes).unwrap();
         std::os::unix::fs::chown(&path, Some(NOBODY), Some(NOBODY)).unwrap();
-    };
-    // The same bytes under a number he didn't claim, and under one he did: they say another number.
-    nobodys("job.12", &bytes);
-    nobodys("job.13", &bytes);
-    let claim = c.root().join("jobs/ids/13");
-    std::fs::write(&claim, "").unwrap();
-    std::os::unix::fs::chown(&claim, Some(NOBODY), Some(NOBODY)).unwrap();
-    // A hard link to root's file under another name.
-    std::fs::hard_link(incoming.join("job.1"), incoming.join("job.14")).unwrap();
-    // A uid that is nobody's.
-    let said = c.say(&["qsub", "-terse", "-h", "-cwd", "-b", "y", "true"]);
-    let strange = said.out.trim().to_owned();
-    let submitted = incoming.join(format!("job.{strange}"));
-    let proof = files::drop_box::proof_path(&submitted, &std::fs::read(&submitted).unwrap());
-    for path in [submitted, proof, c.root().join("jobs/ids").join(&strange)] {
-        std::os::unix::fs::chown(path, Some(4_000_000_001), None).unwrap();
     }
+    // A link to root's file has another number in its content.
+    std::fs::hard_link(claim(id), claim(14)).unwrap();
     // A file has the next number's name, so the next submitter takes another number.
-    nobodys("job.3", b"squatter");
-    std::fs::write(incoming.join("job.4"), "squatter").unwrap();
-    let said = c.say_as_nobody(&["qsub", "-terse", "-cwd", "-b", "y", "true"]);
-    assert_eq!((said.code, said.out.as_str()), (0, "5\n"), "{said:?}");
+    std::fs::write(claim(2), "squatter").unwrap();
+    let said = c.say_as_nobody(&["qsub", "-terse", "-h", "-cwd", "-b", "y", "true"]);
+    assert_eq!((said.code, said.out.as_str()), (0, "3\n"), "{said:?}");
     c.start_master();
     c.start_agent();
     c.wait_text("ran", "0\n");
     c.wait_accounted(id, 1);
     eventually("incoming is empty", || std::fs::read_dir(&incoming).unwrap().next().is_none().then_some(()));
-    assert_eq!(std::fs::read_dir(c.root().join("jobs/rejected")).unwrap().count(), 5, "{}", c.logs());
-    assert!(c.say(&["qstat", "-u", "*"]).out.contains("4000000001"), "it is accepted under its number");
+    assert_eq!(std::fs::read_dir(c.root().join("jobs/rejected")).unwrap().count(), 3, "{}", c.logs());
+    assert!(c.say(&["qstat", "-u", "*"]).out.contains("nobody"), "a user's own submission is accepted");
     // The directories themselves keep users from each other's files.
     let mode = std::fs::metadata(&incoming).unwrap().permissions().mode();
     assert_eq!(mode & 0o7777, 0o1777);

@@ -15,7 +15,7 @@ pub const TESTS: &[(&str, fn())] = &[
     ("sbatch::an_outcome_is_found_in_the_accounting", an_outcome_is_found_in_the_accounting),
     ("sbatch::signals_reach_the_steps_or_the_script", signals_reach_the_steps_or_the_script),
     ("sbatch::a_job_that_requeues_itself_runs_again", a_job_that_requeues_itself_runs_again),
-    ("sbatch::slurms_jobs_wait_for_the_finalization", slurms_jobs_wait_for_the_finalization),
+    ("sbatch::only_new_features_wait_for_the_finalization", only_new_features_wait_for_the_finalization),
 ];
 
 fn submit(c: &Cluster, options: &str, line: &str) -> u64 {
@@ -170,13 +170,15 @@ fn a_job_that_needs_more_hosts_is_refused() {
     }
 }
 
-fn slurms_jobs_wait_for_the_finalization() {
+fn only_new_features_wait_for_the_finalization() {
     let c = Cluster::new(1);
-    files::version::simulate(&c.root(), 3).unwrap();
-    let first = c.submit(&[], "true\n");
-    c.submit(&[], &format!("#SBATCH -d afterany:{first}\ntrue\n"));
-    let script = c.script("ok.sh", &format!("#SBATCH -d afterok:{first}\ntrue\n"));
-    for words in [&["sbatch", "--wrap", "true"][..], &["qsub", &script]] {
+    files::version::simulate(&c.root(), 4).unwrap();
+    c.configure("scheduler.toml", "");
+    let first = submit(&c, "-H", "true");
+    let claim = std::fs::read(c.root().join(format!("jobs/ids/{first}"))).unwrap();
+    assert!(claim.starts_with(b"brickyard submission 4 "));
+    let script = c.script("tmp.sh", "#SBATCH --tmp=1M\ntrue\n");
+    for words in [&["sbatch", "--tmp=1M", "--wrap", "true"][..], &["qsub", &script]] {
         let said = c.say(words);
         assert!(said.code == 1 && said.err.contains("upgrade finalize"), "{said:?}");
     }

@@ -9,7 +9,6 @@
 //! | `fitness` | the master | which hosts can run a VM's hardware |
 //! | `addresses`, [`site`] | the master | which address each card gets |
 //! | `messages` | all | what the master and the hosts exchange |
-//! | `versions` | all | which format version each file gets |
 //! | [`host`] | root, then the owner | the processes around one QEMU |
 //! | `card`, `network` | root | bridges, VXLANs and packet filters |
 //! | `qemu`, `seed`, `guest` | the owner | QEMU's command line, the cloud-init seed, and commands inside a guest |
@@ -50,7 +49,6 @@ pub mod state;
 mod stream_kind;
 #[cfg(test)]
 mod testing;
-mod versions;
 
 pub use client::Client;
 pub use client::copy::{Copied, GuestPath};

@@ -17,7 +17,7 @@ use std::time::Duration;
 use files::disk::{self, Disk};
 use files::layout::Layout;
 use files::sealed::{self, Kind};
-use files::{At, Result, version};
+use files::{At, Result};
 use plan::config::machines::{Accelerator, Hypervisor};
 use plan::request::is_default;
 use serde::{Deserialize, Serialize};
@@ -56,7 +56,7 @@ pub enum Action {
     },
     /// Ends QEMU and removes the VM.
     Delete,
-    /// Stops the guest and starts it with its `vm.toml`, before a job can take its slots. It needs `version::VMS`.
+    /// Stops the guest and starts it with its `vm.toml`, before a job can take its slots.
     Restart {
         /// As for a stop.
         force: bool,
@@ -131,7 +131,7 @@ pub enum End {
     Lost(String),
     /// Its host never took it up.
     Unanswered,
-    /// The guest has not powered off in time. Below `version::VMS` this is reported as `Stopped`.
+    /// The guest has not powered off in time.
     PowerCut,
 }
 
@@ -208,8 +208,7 @@ impl RunFiles<'_> {
 
     /// Replaces its report.
     pub fn send(&self, report: &Report) -> Result<()> {
-        let kind = REPORT.in_cluster(version::of_cluster(self.layout.root())?, 1);
-        let bytes = sealed::seal_json(kind, report)?;
+        let bytes = sealed::seal_json(REPORT, report)?;
         Disk::default().publish(&self.layout.vm_reports(), &self.number.to_string(), &bytes, 0o644)
     }
 

@@ -21,7 +21,7 @@ use crate::image::{Firmware, Format, Image};
 use crate::qemu::{CDROMS_MAX, processor};
 
 pub(crate) const FILE: &str = "vm.toml";
-/// The newest format version of `vm.toml`. See `versions`.
+/// The format version of `vm.toml`. Version 2 adds keys, whose defaults are the behaviour of version 1.
 pub(crate) const VERSION: u32 = 2;
 const MEMORY_MIN: Size = Size::mib(64);
 const UEFI_MEMORY_MIN: Size = Size::mib(128);
@@ -206,6 +206,11 @@ pub struct Spec {
 }
 
 impl Spec {
+    /// The text of its `vm.toml`.
+    pub fn to_toml(&self) -> Result<String> {
+        text_file::to_toml(&Spec { version: VERSION, ..self.clone() })
+    }
+
     /// Reads and checks the `vm.toml` in a VM's directory.
     pub fn read(dir: &UserDir) -> Result<Spec> {
         let spec: Spec = dir.toml(FILE, VERSION)?;

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 
 use files::disk::{self, Disk};
 use files::layout::Layout;
-use files::{Result, sealed, version};
+use files::{Result, sealed};
 use plan::Allocation;
 use plan::config::machines::{Accelerator, Hypervisor};
 use plan::config::networks::Network;
@@ -172,8 +172,7 @@ impl Machines {
 
     /// Replaces the file durably.
     pub fn write(&self, disk: &Disk, layout: &Layout) -> Result<()> {
-        let kind = KIND.in_cluster(version::of_cluster(layout.root())?, 1);
-        disk.publish(&layout.machines(), FILE, &sealed::seal_json(kind, self)?, 0o644)?;
+        disk.publish(&layout.machines(), FILE, &sealed::seal_json(KIND, self)?, 0o644)?;
         disk.sync_dir(&layout.machines())
     }
 

@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail, ensure};
-use files::version;
 use serde::{Deserialize, Serialize};
 
 use crate::values::{ImageName, KernelOptions, Label};
@@ -81,16 +80,13 @@ impl Group {
     /// Changes a group's settings. An image without a version becomes its newest version.
     ///
     /// # Errors
-    /// The image is not a system image or does not fit, the cluster version has no disk classes, or the file cannot be written.
+    /// The image is not a system image or does not fit, or the file cannot be written.
     pub fn change(site: &Site, name: &Label, edit: impl FnOnce(&mut Group)) -> Result<()> {
         let _lock = site.lock_for_change()?;
         let mut group = Group::load(site, name)?;
         let before = group.image.clone();
         edit(&mut group);
         group.version = if group.disk_class.is_some() { Format::WithDiskClass } else { Format::First };
-        if group.version == Format::WithDiskClass {
-            version::require(site.root(), version::DISK_CLASSES, "a disk class")?;
-        }
         if let Some(name) = &mut group.image {
             let image = image::find(site, name)?;
             let mib = image.description.disk.size.div_ceil(1 << 20);

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 
 use anyhow::{Context, Result, bail, ensure};
-use files::{host_list, pattern, version};
+use files::{host_list, pattern};
 pub use group::Group;
 pub use node::{Node, Role};
 use queue::editor::membership::{self, HostMembership, Move};
@@ -153,13 +153,8 @@ impl<'a> Change<'a> {
     ///
     /// # Errors
     /// The node conflicts with another, its image is not a system image, or the cluster version does not allow its
-    /// image or the name of its disk.
+    /// image.
     pub fn put(&mut self, mut node: Node) -> Result<()> {
-        let is_short = |disk: &str| disk.len() <= 32 && disk.bytes().all(|byte| byte.is_ascii_alphanumeric());
-        if let Some(disk) = node.disk.as_deref().filter(|disk| !is_short(disk)) {
-            let what = format!("the disk name {disk}, which has punctuation or more than 32 characters,");
-            version::require(self.site.root(), version::LONG_DISK_NAMES, &what)?;
-        }
         if node.image != self.before.find(&node.name).and_then(|old| old.image.clone()) {
             node.image = node.image.map(|name| image::full_name(self.site, &name)).transpose()?;
         }
@@ -286,6 +281,8 @@ pub fn check_unassigned(site: &Site, name: &str) -> Result<()> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 pub(crate) mod tests {
+    use files::version;
+
     use super::*;
     use crate::image::tests::build;
     use crate::site::tests::site;
@@ -308,26 +305,11 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_long_disk_name_waits_for_the_cluster_version() {
-        let (_dir, site) = site();
-        let put = |disk: &str| Change::begin(&site).unwrap().put(Node { disk: disk.parse().ok(), ..node(1) });
-        version::simulate(site.root(), 3).unwrap();
-        put("nvme0n1").unwrap();
-        assert!(put("WD-1").unwrap_err().to_string().contains("upgrade finalize"));
-        assert!(put(&"a".repeat(33)).is_err());
-        version::simulate(site.root(), 4).unwrap();
-        put("WD-1").unwrap();
-    }
-
-    #[test]
     fn only_a_group_with_a_disk_class_has_format_2() {
         let (_dir, site) = site();
         let name = node(1).group;
         let set = |class: &str| Group::change(&site, &name, |group| group.disk_class = class.parse().ok());
         let text = || records::text(&site.group(&name)).unwrap();
-        version::simulate(site.root(), 3).unwrap();
-        assert!(set("hdd").unwrap_err().to_string().contains("upgrade finalize"));
-        version::simulate(site.root(), 4).unwrap();
         set("hdd").unwrap();
         assert!(text().starts_with("version = 2"), "{}", text());
         assert_eq!(Group::load(&site, &name).unwrap().disk_class.as_deref(), Some("hdd"));

@@ -44,12 +44,9 @@ fn a_released_vm_keeps_its_hardware() -> Result<()> {
     let single = Single::start()?;
     let node = &single.node;
     node.import(BLANK)?;
-    node.sh(&format!("{RUN_BLANK} --name old --no-display; grep -x 'version = 1' {ROOT}/vms/old/vm.toml"))?;
+    node.sh(&format!("{RUN_BLANK} --name old --no-display"))?;
     let hardware = node.sh(&hardware_of("old"))?;
     ensure!(hardware == RELEASED_HARDWARE, "{hardware}");
-    ensure!(
-        node.sh(&format!("head -qn 1 {ROOT}/hosts/single/vms/*"))?.starts_with("brickyard vm-assignment 1 ")
-    );
     ensure!(node.refusal("brickyard vm display old")?.contains("has no display"));
 
     // QEMU itself checks the models and the devices.

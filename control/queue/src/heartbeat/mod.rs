@@ -6,8 +6,6 @@
 //!
 //! 1. The attribute, if there is one, is newer than the file's content (`reader_gets_the_last_heartbeat`).
 //! 2. The content has the host's lasting facts (`only_a_lasting_fact_replaces_the_file`).
-//! 3. Below [`version::STATUS_ATTRIBUTE`] every heartbeat replaces the file, because older programs read only that
-//!    (`older_programs_get_every_heartbeat`).
 
 mod repeater;
 
@@ -15,7 +13,7 @@ use std::fs::File;
 
 use files::disk::{Disk, is_on_fuse};
 use files::layout::Layout;
-use files::{At, Result, sealed, version};
+use files::{At, Result, sealed};
 use rustix::fs::XattrFlags;
 use rustix::io::Errno;
 
@@ -85,8 +83,7 @@ impl Writer {
         }
         self.published = None;
         disk.publish_unsynced(&layout.status(), &status.host, &bytes, 0o644)?;
-        let may_use_attribute = is_watched()? && version::allows(layout.root(), version::STATUS_ATTRIBUTE)?;
-        self.published = may_use_attribute.then_some(facts);
+        self.published = is_watched()?.then_some(facts);
         Ok(())
     }
 }
@@ -136,14 +133,5 @@ mod tests {
         let mut host = Host::new();
         let beats = [(1, 4), (2, 4), (3, 8), (4, 8)].map(|(beat, slots)| host.beat(beat, slots));
         assert_eq!(beats, [[1, 1], [2, 1], [3, 3], [4, 3]]);
-    }
-
-    #[test]
-    fn older_programs_get_every_heartbeat() {
-        let mut host = Host::new();
-        version::simulate(host.layout.root(), 3).unwrap();
-        assert_eq!([1, 2].map(|beat| host.beat(beat, 4)), [[1, 1], [2, 2]]);
-        version::simulate(host.layout.root(), 4).unwrap();
-        assert_eq!([3, 4].map(|beat| host.beat(beat, 4)), [[3, 3], [4, 3]]);
     }
 }

@@ -3,7 +3,6 @@
 //! 1. It writes only when a heartbeat is overdue, and stops when the agent's work is stuck
 //!    (`late_heartbeat_is_repeated_until_the_work_is_stuck`).
 //! 2. It sets only the attribute, so it never waits for a brick (`large_status_is_repeated_without_file_data`).
-//! 3. Below [`version::STATUS_ATTRIBUTE`] it writes nothing (`nothing_is_repeated_for_older_programs`).
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -11,7 +10,7 @@ use std::time::{Duration, Instant};
 use files::layout::Layout;
 use files::progress::Progress;
 use files::watch::POLL;
-use files::{At, Result, Stop, WarnOnce, disk, sealed, version};
+use files::{At, Result, Stop, WarnOnce, disk, sealed};
 use ha::background::Background;
 use ha::stall::StallDetector;
 use rustix::fs::XattrFlags;
@@ -115,7 +114,7 @@ impl Worker {
             last.status.beat = last.status.beat.wrapping_add(BEAT_STEP);
             last.status.clone()
         };
-        if is_stuck || !version::allows(self.layout.root(), version::STATUS_ATTRIBUTE)? {
+        if is_stuck {
             return Ok(());
         }
         self.write(status)
@@ -193,14 +192,5 @@ mod tests {
         assert_eq!(changes_in(&mut worker, &mut now, 10), 1);
         assert_eq!(read(&layout, "n").unwrap(), Some(HostStatus { beat: BEAT_STEP, ..status() }));
         assert_eq!(sealed::read_json::<HostStatus>(HOST, &layout.status().join("n")).unwrap(), Some(large));
-    }
-
-    #[test]
-    fn nothing_is_repeated_for_older_programs() {
-        let (_dir, layout) = cluster();
-        version::simulate(layout.root(), 3).unwrap();
-        let mut worker = worker_after(&layout, status(), &Progress::default());
-        let mut now = lock(&worker.last).at;
-        assert_eq!(changes_in(&mut worker, &mut now, 30), 0);
     }
 }

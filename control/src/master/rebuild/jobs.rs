@@ -2,12 +2,11 @@
 
 use std::path::Path;
 
-use files::clock::now_ms;
 use files::disk::{self, Disk};
 use files::layout::{Layout, create_once};
-use files::{Error, Result, message, version};
+use files::{Error, Result, message};
 use plan::ids::plain_number;
-use plan::{Delivery, Exit, JobId, Queue, Record, RunKey};
+use plan::{JobId, Queue, Record};
 use queue::paths::QueuePaths;
 use queue::{claims, submission};
 
@@ -26,23 +25,13 @@ fn apply(queue: &mut Queue, record: Option<Record>) -> Result<()> {
     queue.apply(&record).map(drop).map_err(|why| Error::InvalidRecord { seq: 0, reason: why.0 })
 }
 
-/// Keeps a run from beginning. Its host goes on with it if it still has it, and else reports it as lost.
-fn assume_taken(queue: &mut Queue, key: RunKey, host: &str) -> Result<()> {
-    let record = match queue.live(key) {
-        // A host takes the file of such a run for a new one.
-        Some((_, run)) if run.delivery == Delivery::Assigned => {
-            queue.report_ended(key, host, Exit::lost(None, now_ms(), "the namespace was rolled back".into()))
-        }
-        _ => queue.report_taken(host, &[key]),
-    };
-    apply(queue, record)
-}
-
 /// Keeps every task from starting, and returns the jobs that had no user hold.
 fn hold_all(queue: &mut Queue) -> Result<Vec<JobId>> {
     let runs = queue.all_runs().flat_map(|(key, _, run)| run.hosts().map(move |host| (key, host.to_owned())));
     for (key, host) in runs.collect::<Vec<_>>() {
-        assume_taken(queue, key, &host)?;
+        // Its host goes on with the run if it still has it, and else reports it as lost.
+        let taken = queue.report_taken(&host, &[key]);
+        apply(queue, taken)?;
     }
     let held: Vec<JobId> = queue.jobs.values().filter(|job| !job.new.hold).map(|job| job.new.id).collect();
     for job in &held {
@@ -98,9 +87,7 @@ pub(super) fn rebuild(layout: &Layout, dir: &Path, steps: u64, note_progress: &d
     let first = first_job(layout, queue, dir, steps)?;
     queue.accepted.insert_range(1, first - 1);
     merge.store(layout)?;
-    if version::allows(layout.root(), version::SCHEDULER)? {
-        claims::Closed::default().close_below(&disk, layout, first)?;
-    }
+    claims::Closed::default().close_below(&disk, layout, first)?;
     claims::set_first_id(&disk, layout, first)?;
     Ok(first)
 }

@@ -23,7 +23,7 @@ use files::disk::{self, Disk};
 use files::layout::{Layout, make};
 use files::progress::Progress;
 use files::rollback::{self, Rollbacks};
-use files::{At, Error, Result, shown, version};
+use files::{At, Error, Result, shown};
 use ha::hook::Event;
 use plan::config::settings::InForce;
 use queue::masters;
@@ -96,9 +96,7 @@ impl Master {
 
         let mut master = Master::open(config, layout.clone(), disk, Follower::default())?;
         master.vms.place_after = Instant::now() + master.failover.now.lock_timeout + UNKNOWN_VMS_END_WITHIN;
-        if version::allows(layout.root(), version::SCHEDULER)? {
-            master.publish_mailboxes(disk::names(&layout.hosts())?.into_iter().collect())?;
-        }
+        master.publish_mailboxes(disk::names(&layout.hosts())?.into_iter().collect())?;
         rollback::note_rebuilt(layout.root(), count)?;
         let message = format!(
             "The namespace was rolled back. Job numbers continue at {first_job}. The jobs in {} are held, because they \

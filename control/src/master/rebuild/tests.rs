@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use files::sealed;
+use files::{sealed, version};
 use plan::{JobId, RunKey};
 use queue::mailbox::{Mailbox, State};
 use queue::message::{HOST, HostStatus};

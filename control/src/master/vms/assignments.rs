@@ -7,7 +7,7 @@ use files::{Result, disk, sealed};
 use ha::contender;
 use plan::config::machines::Hypervisor;
 use queue::paths::QueuePaths;
-use vm::messages::{Assignment, RunFiles};
+use vm::messages::{ASSIGNMENT, Assignment, RunFiles};
 use vm::network;
 use vm::paths::VmPaths;
 
@@ -67,7 +67,7 @@ impl Master {
             let known = self.vms.assigned.entry((host.clone(), number)).or_default();
             if known.as_ref() != Some(&assignment) {
                 let (dir, bytes) =
-                    (self.layout.vm_assignments(&host), sealed::seal_json(assignment.kind(), &assignment)?);
+                    (self.layout.vm_assignments(&host), sealed::seal_json(ASSIGNMENT, &assignment)?);
                 // The administrator may have removed a dead host's directory.
                 disk::optional(self.disk.publish(&dir, &number.to_string(), &bytes, 0o600))?;
                 *known = Some(assignment);

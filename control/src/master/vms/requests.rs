@@ -151,7 +151,6 @@ impl Master {
 
     fn define(&mut self, name: &str, dir: &UserDir, action: &Action) -> Result<()> {
         let (spec, uid, (owner, _)) = (Spec::read(dir)?, dir.uid, self.owners.names(dir.uid));
-        spec.check_cluster(self.layout.root())?;
         if !spec.networks.is_empty() {
             let hosts = self.hosts.planned.values().filter_map(|host| host.address);
             self.vms.site.refresh(&self.layout, hosts)?;

@@ -21,12 +21,10 @@ use std::process::{Command, Stdio};
 use files::layout::{Layout, exists};
 use files::names::check_label;
 use files::staging::{self, Staging};
-use files::version::{self, VMS};
 use files::{At, Result, refuse, text_file, users};
 use plan::config::machines::DEFAULT_MEMORY;
-use plan::config::settings::InForce;
+use plan::config::networks;
 use plan::config::size::Size;
-use plan::config::{gates, networks};
 use serde::{Deserialize, Serialize};
 
 use super::Client;
@@ -148,7 +146,7 @@ impl Blueprint {
             None => Vec::new(),
         };
         let spec = Spec {
-            version: 1,
+            version: crate::spec::VERSION,
             hostname: name.to_owned(),
             cpus: template.cpus.unwrap_or(1),
             memory: template.memory.unwrap_or(DEFAULT_MEMORY),
@@ -164,20 +162,10 @@ impl Blueprint {
             ha: template.ha.unwrap_or(false),
             cpu: template.cpu.clone(),
             firmware: template.firmware.unwrap_or(media.firmware),
-            display: template.display.map_or_else(|| version::allows(client.layout().root(), VMS), Ok)?,
+            display: template.display.unwrap_or(true),
             ..media
         };
         spec.check()?;
-        spec.check_cluster(client.layout().root())?;
-        if !spec.requires.is_empty() {
-            let settings = InForce::load(client.layout())?.settings;
-            let name = |entry: &String| entry.split('=').next().unwrap_or_default().trim().to_lowercase();
-            gates::check_resources(
-                client.layout(),
-                &settings,
-                &Vec::from_iter(spec.requires.iter().map(name)),
-            )?;
-        }
         Ok(Blueprint {
             name: name.to_owned(),
             user_data: template.user_data.as_deref().map(user_data).transpose()?.unwrap_or_default(),

@@ -17,7 +17,7 @@ use files::disk::{self, Disk, UNFINISHED};
 use files::layout::{Layout, exists};
 use files::names::check_label;
 use files::user_dir::UserDir;
-use files::{Error, Result, drop_box, refuse, request, sealed, users, version};
+use files::{Error, Result, drop_box, refuse, request, sealed, users};
 use plan::config::settings::InForce;
 use plan::{Actor, Command, Switch};
 use queue::paths::QueuePaths;
@@ -305,7 +305,6 @@ impl Client {
         is_patient: bool,
         mut power_cut: impl FnMut(&str),
     ) -> Result<()> {
-        version::require(self.layout.root(), version::VMS, "`vm restart`")?;
         self.end_runs(names, &Action::Restart { force })?.iter().for_each(|name| power_cut(name));
         self.wait_until_started(names, is_patient)
     }

@@ -9,7 +9,7 @@ use std::net::Ipv4Addr;
 use files::clock::now_ms;
 use files::disk::{self, Disk};
 use files::user_dir::UserDir;
-use files::{At, Error, Result, refuse, version};
+use files::{At, Error, Result, refuse};
 use plan::config::machines::Placement;
 use plan::config::networks;
 use plan::config::size::Size;
@@ -164,7 +164,6 @@ impl Client {
     /// # Errors
     /// The VM is another user's, or the change is refused. The VM is unchanged then.
     pub fn set(&self, name: &str, change: &Change) -> Result<bool> {
-        version::require(self.layout.root(), version::VMS, "`vm set`")?;
         let dir = self.directory(name)?;
         let (owner, disk) = (Owner::of(&dir)?, Disk::default());
         // A runner opens the disks only after it has had this lock.

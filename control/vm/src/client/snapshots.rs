@@ -5,7 +5,7 @@ use std::fs::File;
 use std::time::Duration;
 
 use files::user_dir::UserDir;
-use files::{Result, disk, refuse, version};
+use files::{Result, disk, refuse};
 
 use super::Client;
 use super::owner::Owner;
@@ -37,7 +37,6 @@ impl Client {
     /// # Errors
     /// The VM is another user's, is stopping or migrating, the name is taken, or `progress` interrupts.
     pub fn snapshot(&self, vm: &str, name: Option<&str>, progress: &mut Progress<'_>) -> Result<Snapshot> {
-        version::require(self.layout.root(), version::VMS, "a snapshot of a VM")?;
         let now = jiff::Timestamp::now().strftime("%Y%m%d-%H%M%S").to_string();
         let name = name.unwrap_or(&now);
         match self.last_run(vm)? {
@@ -106,7 +105,6 @@ impl Client {
     /// # Errors
     /// The VM is another user's or has no such snapshot, its restart is refused or fails, or `progress` interrupts.
     pub fn rollback(&self, vm: &str, name: &str, progress: &mut Progress<'_>) -> Result<()> {
-        version::require(self.layout.root(), version::VMS, "a rollback of a VM")?;
         let dir = self.directory(vm)?;
         let owner = Owner::of(&dir)?;
         // All clones exist before the guest is stopped.

@@ -140,8 +140,7 @@ pub fn run(client: &Client, path: &Path, name: Option<&str>, patience: Duration)
         return Err(text_file::refuse(path, None, "it has no [role.NAME]"));
     }
     let staging = Staging::new(&client.layout().clusters())?;
-    let version = roles.values().map(|role| role.member.spec.lowest_version()).max().unwrap_or(VERSION);
-    staging.write(ROLES, text_file::to_toml(&Roles { version, roles })?.as_bytes(), 0o600)?;
+    staging.write(ROLES, text_file::to_toml(&Roles { version: VERSION, roles })?.as_bytes(), 0o600)?;
     staging.publish("cluster", &name, 0o700)?;
     let cluster = Cluster::open(client, &name).or_else(|error| remove(client, &name).and(Err(error)))?;
     match cluster.add(&all, deadline) {

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use files::layout::Layout;
 use files::names::plain_name;
 use files::watch::{Interest, POLL, Watch};
-use files::{At, Error, Result, Stop, WarnOnce, refuse, sealed, users, version};
+use files::{At, Error, Result, Stop, WarnOnce, refuse, sealed, users};
 use ha::ProcessTree;
 use ha::command::Supervised;
 use ha::contender::{self, Contender};
@@ -98,8 +98,6 @@ pub fn run(config: &Config, stop: &Stop) -> Result<()> {
     let loss = held.confirm();
     let end = loss.map_or(end, |loss| End::Lost(loss.to_string()));
     tracing::info!(?end, "the run has ended");
-    let is_known = || version::allows(layout.root(), version::VMS).unwrap_or(false);
-    let end = if end == End::PowerCut && !is_known() { End::Stopped } else { end };
     // After a loss, only the release lets this process write again.
     let _held = loss.is_none().then_some(held);
     files.send(&Report { phase: Phase::Starting, end: Some(end), ..Report::default() })

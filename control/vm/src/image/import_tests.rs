@@ -271,11 +271,6 @@ fn uefi_is_chosen_where_bios_cannot_boot() {
         assert_eq!((description.kind().as_str(), description.firmware), (kind, firmware), "{script}");
         assert_eq!(description.version == 2, kind == "iso" || firmware == Firmware::Uefi);
     }
-    files::version::simulate(bench.root.path(), 3).unwrap();
-    bench.refuses_all(&[
-        (&cd(""), "needs cluster version 4"),
-        (&disk("64,64,ef", ""), "needs cluster version 4"),
-    ]);
     bench
         .import(&disk("64,64,ef", ""), Import { firmware: Some(Firmware::Bios), ..Import::default() })
         .unwrap();

@@ -7,7 +7,6 @@ use files::disk::Disk;
 use files::layout::{Layout, exists};
 use files::staging::{self, Staging};
 use files::user_dir::UserDir;
-use files::version::{self, VMS};
 use files::{At, Error, Result, disk, refuse, text_file, users};
 
 use super::boot::{self, Firmware, TABLE_BYTES};
@@ -86,11 +85,6 @@ fn publish(
     private: bool,
 ) -> Result<Image> {
     if description.iso || description.firmware == Firmware::Uefi {
-        version::require(
-            root,
-            VMS,
-            if description.iso { "an ISO image" } else { "an image that boots by UEFI" },
-        )?;
         description.version = VERSION;
     }
     staging.write(DESCRIPTION, text_file::to_toml(&description)?.as_bytes(), READ_ONLY)?;

@@ -88,12 +88,7 @@ pub fn plan(machines: &Machines, settings: &Settings, hosts: &BTreeMap<String, H
 
 /// Replaces the plan that the hosts follow.
 pub fn publish(disk: &Disk, layout: &Layout, overlays: &Overlays) -> Result<()> {
-    disk.publish(&layout.machines(), FILE, &seal(overlays)?, 0o644)
-}
-
-fn seal(overlays: &Overlays) -> Result<Vec<u8>> {
-    let is_released = overlays.values().all(|overlay| overlay.network.is_released());
-    sealed::seal_json(if is_released { Kind { version: 1, ..KIND } } else { KIND }, overlays)
+    disk.publish(&layout.machines(), FILE, &sealed::seal_json(KIND, overlays)?, 0o644)
 }
 
 fn read(dir: &Path) -> Result<Overlays> {

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::cluster::binary;
 use brickyard_tests::figure;
+use brickyard_tests::fleet::ROOT;
 use brickyard_tests::managed::{AGENT, BRICK, DAEMON, MASTER, MOUNT, Managed, NAMESPACE};
 use load::Load;
 
@@ -16,6 +17,8 @@ use load::Load;
 const RELEASE: &str = "0.3.0";
 /// The cluster version that it creates.
 const RELEASED_VERSION: u64 = 4;
+/// Checks a job with a feature that the last release lacks, and submits nothing.
+const JOB_OF_FORMAT_5: &str = "sbatch --test-only --tmp=1M --wrap true";
 const MOUNTS: [&str; 4] = ["server1", "server2", "node1", "node2"];
 
 /// A cluster of the last release, under load.
@@ -151,8 +154,11 @@ impl Story {
             self.cluster.systemctl("server3", "start", unit)?;
             self.cluster.await_health()?;
         }
-        // The scheduler's commands need only a mount, and their formats have not changed.
+        // The master still takes submissions in format 4, but writes its journal in format 5.
         self.cluster.sh("server1", &load::submit(&old))?;
+        self.cluster.until("server1", &format!("head -qn 1 {ROOT}/jobs/journal/*"), "\"journal\":5")?;
+        says_what_to_do(self.refusal("server1", &format!("{old} qstat"))?)?;
+        self.cluster.sh("server1", &format!("brickyard {JOB_OF_FORMAT_5}"))?;
 
         self.cluster.install("node1", &self.old)?;
         says_what_to_do(self.refusal("node1", &format!("brickyard upgrade mount {MOUNT}"))?)?;
@@ -175,6 +181,8 @@ fn a_cluster_is_upgraded_taken_back_and_upgraded_under_load() -> Result<()> {
     layers::create(&story.cluster)?;
     story.roll(true)?;
     ensure!(story.versions()? == (RELEASED_VERSION, Vec::new()), "{:?}", story.versions()?);
+    let error = story.refusal("server1", &format!("brickyard {JOB_OF_FORMAT_5}"))?;
+    ensure!(error.contains("upgrade finalize"), "{error}");
     // The last release has to read what this one writes before the finalization.
     layers::write(&story.cluster, layers::BEFORE_FINALIZATION)?;
 
@@ -186,6 +194,7 @@ fn a_cluster_is_upgraded_taken_back_and_upgraded_under_load() -> Result<()> {
         version == RELEASED_VERSION && old == ["namespace", "brick", "master", "agent", "node"],
         "{version} {old:?}"
     );
+    story.cluster.sh("server1", "brickyard qstat -u '*'")?;
     story.cluster.sh("server1", &format!("brickyard check --join {}", story.cluster.namespaces()))?;
 
     story.roll(true)?;

@@ -1,0 +1,76 @@
+//! The two formats of submissions, commands, the journal and the snapshot.
+//!
+//! They have format 5 from cluster version [`SCHEDULER_5`] on. Below it they have format 4, which release 0.3.0 reads, and no
+//! job has a field that this release has added (`a_new_feature_needs_cluster_version_5`).
+
+use files::Result;
+use files::layout::Layout;
+use files::sealed::Kind;
+use files::version::{self, SCHEDULER_5};
+use plan::NewJob;
+
+/// The newest format.
+pub(crate) const NEWEST: u32 = 5;
+const PREVIOUS: u32 = 4;
+
+/// The format to write in a cluster of this version.
+pub(crate) fn for_version(cluster: u16) -> u32 {
+    if cluster >= SCHEDULER_5 { NEWEST } else { PREVIOUS }
+}
+
+/// A kind in the format to write in a cluster of this version.
+pub(crate) fn kind_for_version(kind: Kind, cluster: u16) -> Kind {
+    Kind { version: for_version(cluster), ..kind }
+}
+
+/// Gives a new or altered job a form that every program of the cluster can read.
+///
+/// # Errors
+/// [`files::Error::Refused`] names a feature that has no such form.
+pub fn fit_to_cluster(layout: &Layout, new: &mut NewJob) -> Result<()> {
+    if version::allows(layout.root(), SCHEDULER_5)? {
+        return Ok(());
+    }
+    new.for_version_4();
+    new.needs_format_5().map_or(Ok(()), |feature| version::require(layout.root(), SCHEDULER_5, feature))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::sync::Arc;
+
+    use files::disk;
+    use plan::planner::testing::new_job;
+    use plan::{Command, JobId};
+
+    use super::*;
+    use crate::paths::QueuePaths;
+    use crate::testing::cluster;
+
+    #[test]
+    fn a_new_feature_needs_cluster_version_5() {
+        let (_dir, layout) = cluster();
+        let mut new = new_job(1, None);
+        version::simulate(layout.root(), 4).unwrap();
+        fit_to_cluster(&layout, &mut new).unwrap();
+        Arc::make_mut(&mut new.request).reservation = Some("course".into());
+        let error = fit_to_cluster(&layout, &mut new).unwrap_err().to_string();
+        assert!(error.contains("needs cluster version 5"), "{error}");
+        version::simulate(layout.root(), 5).unwrap();
+        fit_to_cluster(&layout, &mut new).unwrap();
+        assert_eq!(new.request.reservation.as_deref(), Some("course"));
+    }
+
+    #[test]
+    fn commands_have_the_format_of_the_cluster_version() {
+        for (cluster_version, format) in [(3, 4), (4, 4), (5, 5)] {
+            let (_dir, layout) = cluster();
+            version::simulate(layout.root(), cluster_version).unwrap();
+            crate::inbox::hand_in(&layout, &[Command::Clear { job: JobId(1), tasks: None }]).unwrap();
+            let name = disk::names(&layout.incoming()).unwrap().remove(0);
+            let text = std::fs::read_to_string(layout.incoming().join(name)).unwrap();
+            assert!(text.starts_with(&format!("brickyard command {format} ")), "{text}");
+        }
+    }
+}
