@@ -107,7 +107,10 @@ mod tests {
         let script = layout.slurm_bin().join("sstat");
         std::fs::remove_dir(layout.steps()).unwrap();
         std::fs::remove_file(&script).unwrap();
+        std::fs::remove_file(layout.config().join(plan::config::policy::FILE)).unwrap();
         init(dir.path()).unwrap();
+        let policy = plan::config::settings::InForce::load(&layout).unwrap().settings.policy;
+        assert!(!policy.bind_cores && !policy.confine_gpus && !policy.find_gpus);
         let mode = |path: PathBuf| std::fs::metadata(path).unwrap().permissions().mode() & 0o7777;
         assert_eq!([layout.steps(), script].map(mode), [0o1777, 0o755]);
     }

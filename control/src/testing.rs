@@ -17,9 +17,15 @@ pub(crate) fn cluster() -> (tempfile::TempDir, Layout) {
     crate::init(dir.path()).unwrap();
     let layout = Layout::new(dir.path());
     // Some tests lower the cluster version, at which the stock file of version 5 is refused.
-    files::publish(&layout.config().join(plan::config::policy::FILE), b"", 0o644).unwrap();
-    files::saved::mark(&layout.config().join(plan::config::policy::FILE), b"");
+    configure(&layout, "");
     (dir, layout)
+}
+
+/// Replaces `scheduler.toml`.
+pub(crate) fn configure(layout: &Layout, policy: &str) {
+    let path = layout.config().join(plan::config::policy::FILE);
+    files::publish(&path, policy.as_bytes(), 0o644).unwrap();
+    files::saved::mark(&path, policy.as_bytes());
 }
 
 /// A signed submission.

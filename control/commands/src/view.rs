@@ -2,13 +2,15 @@
 
 use std::collections::BTreeSet;
 
+use files::clock::now_ms;
 use files::layout::Layout;
 use files::users::{self, Person};
 use plan::NewJob;
 use plan::admission::{self, Rejection, Subject};
+use plan::config::gates;
 use plan::config::resources::IMAGE;
 use plan::config::settings::{InForce, Member, Settings};
-use queue::view::{View, host_names};
+use queue::view::{View, host_names, needs_groups};
 use vm::image::Image;
 
 use crate::{Failure, warn};
@@ -40,15 +42,23 @@ pub(crate) fn admit(
             subject: Subject::Other(IMAGE.into()),
         }));
     }
-    let groups = if settings.access_lists.is_empty() { Vec::new() } else { users::groups_of(owner)? };
+    match gates::check_resources(layout, settings, new.request.hard.keys().chain(new.request.soft.keys())) {
+        Err(files::Error::Refused(text)) => {
+            return Ok(Err(Rejection { text, subject: Subject::Other("-l".into()) }));
+        }
+        other => other?,
+    }
+    let groups = if needs_groups(settings) { users::groups_of(owner)? } else { Vec::new() };
     let hosts =
         if admission::names_hosts(&new.request) { host_names(layout, settings)? } else { BTreeSet::new() };
-    Ok(admission::admit(
-        settings,
-        new,
-        Member { name: &owner.name, groups: Some(&groups) },
-        &Vec::from_iter(hosts),
-    ))
+    let member = Member { name: &owner.name, groups: Some(&groups) };
+    let admitted = admission::admit(settings, new, member, &Vec::from_iter(hosts))
+        .and_then(|()| admission::check_reservation_time(settings, &new.request, now_ms()));
+    if admitted.is_err() || settings.qos_of(new).max_submit_per_user.is_none() {
+        return Ok(admitted);
+    }
+    let queue = View::with(layout.clone(), settings.clone())?.queue;
+    Ok(admission::check_submit_limit(settings, &queue, new))
 }
 
 /// The view under the settings in force.

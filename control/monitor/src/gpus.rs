@@ -3,28 +3,21 @@
 //! 1. A host without a GPU has none of these metrics, also if the program is installed.
 //! 2. A GPU that has answered and no longer does counts as lost (`a_gpu_that_stops_answering_is_lost`).
 
-use std::fs::File;
-use std::io::{self, Read, Seek};
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::io;
 use std::time::{Duration, Instant};
 
 use files::Stop;
 use queue::sample::{Gpu, Sample};
-use rustix::fs::MemfdFlags;
 
 use crate::catalog::builtin;
+use crate::nvidia_smi::NvidiaSmi;
 
-const PROGRAM: &str = "nvidia-smi";
 /// The name comes last, because it may have commas.
 const QUERY: &str =
     "--query-gpu=index,utilization.gpu,memory.used,memory.total,temperature.gpu,power.draw,name";
-/// Without persistence mode, the driver needs seconds for each GPU.
-const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 /// The pause on a host where no GPU has ever answered.
 const RETRY_AFTER: Duration = Duration::from_secs(300);
 const GPUS_MAX: usize = 64;
-const OUTPUT_MAX: u64 = 64 << 10;
 const MIB: f64 = 1_048_576.0;
 
 /// The result of one query.
@@ -56,20 +49,9 @@ fn parse(line: &str) -> Option<Gpu> {
     figures.iter().any(Option::is_some).then_some(gpu)
 }
 
-/// The exit code does not count: with one GPU broken, the program fails and still prints the others.
-fn query(program: &Path, done: &Stop) -> io::Result<Vec<Gpu>> {
-    let (mut output, mut bytes) =
-        (File::from(rustix::fs::memfd_create("gpus", MemfdFlags::CLOEXEC)?), Vec::new());
-    let mut command = Command::new(program);
-    command.args([QUERY, "--format=csv,noheader,nounits"]).env("LC_ALL", "C");
-    ha::run(command.stdout(output.try_clone()?).stderr(Stdio::null()), ANSWER_WITHIN, done, &[], || Ok(()))?;
-    output.rewind()?;
-    output.take(OUTPUT_MAX).read_to_end(&mut bytes)?;
-    Ok(String::from_utf8_lossy(&bytes).lines().filter_map(parse).take(GPUS_MAX).collect())
-}
-
-fn find_program() -> Option<PathBuf> {
-    std::env::split_paths(&std::env::var_os("PATH")?).map(|dir| dir.join(PROGRAM)).find(|path| path.is_file())
+fn query(program: &NvidiaSmi, done: &Stop) -> io::Result<Vec<Gpu>> {
+    let answer = program.ask(&[QUERY, "--format=csv,noheader,nounits"], done)?;
+    Ok(answer.lines().filter_map(parse).take(GPUS_MAX).collect())
 }
 
 /// Queries the GPUs at each call.
@@ -77,9 +59,9 @@ pub(crate) fn reader(done: Stop) -> impl FnMut() -> Gpus {
     let (mut gpus, mut asked) = (Gpus::default(), None::<Instant>);
     move || {
         let is_due = gpus.most > 0 || asked.is_none_or(|at| at.elapsed() >= RETRY_AFTER);
-        let answer = find_program().filter(|_| is_due).map(|program| {
+        let answer = NvidiaSmi::find().filter(|_| is_due).map(|program| {
             asked = Some(Instant::now());
-            query(&program, &done).inspect_err(|error| tracing::debug!(%error, "{PROGRAM} cannot be run"))
+            query(&program, &done).inspect_err(|error| tracing::debug!(%error, "nvidia-smi cannot be run"))
         });
         gpus.update(answer.and_then(Result::ok).unwrap_or_default());
         gpus.clone()

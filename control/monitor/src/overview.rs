@@ -95,12 +95,13 @@ struct Plan {
     hosts: Hosts,
     vms: Vec<Tenant>,
     groups: Groups,
+    cluster_version: u16,
 }
 
 impl Plan {
     fn world(&self) -> World<'_> {
-        let Plan { queue, settings, hosts, vms, groups } = self;
-        World { queue, settings, hosts, vms, groups, now_ms: now_ms() }
+        let Plan { queue, settings, hosts, vms, groups, cluster_version } = self;
+        World { queue, settings, hosts, vms, groups, now_ms: now_ms(), cluster_version: *cluster_version }
     }
 }
 
@@ -144,6 +145,7 @@ impl Overview {
             queue: view.queue,
             settings: view.settings,
             hosts: planned,
+            cluster_version: view.cluster_version,
             groups,
         };
         let mut hosts = BTreeMap::new();

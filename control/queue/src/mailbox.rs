@@ -85,7 +85,7 @@ pub fn lane_name(lane: &Lane) -> Option<String> {
 /// The content of the message.
 #[derive(Default, Serialize, Deserialize)]
 struct Stored {
-    /// Assignments without their run, digest and job name, each with its lane.
+    /// Assignments without their run, digest, job name and task number, each with its lane.
     shared: Vec<(Assignment, Option<String>)>,
     /// The digests and names of the jobs.
     jobs: Vec<(String, Option<String>)>,
@@ -103,6 +103,8 @@ struct StoredOffer {
     job: usize,
     #[serde(default, skip_serializing_if = "is_default")]
     turn: Option<u32>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    number: Option<u64>,
 }
 
 /// The place of a value in a table, to which it is added if need be.
@@ -118,12 +120,14 @@ impl Stored {
         assignment.key = RunKey { job: JobId(0), task: TaskId(0), run: 0 };
         let job =
             place_in(&mut self.jobs, (std::mem::take(&mut assignment.digest), assignment.grant.name.take()));
-        StoredOffer { shared: place_in(&mut self.shared, (assignment, lane)), job, turn }
+        let number = assignment.grant.task_number.take();
+        StoredOffer { shared: place_in(&mut self.shared, (assignment, lane)), job, turn, number }
     }
 
     fn offer(&self, key: RunKey, stored: &StoredOffer) -> Option<Offer> {
         let (mut assignment, lane) = self.shared.get(stored.shared)?.clone();
         (assignment.digest, assignment.grant.name) = self.jobs.get(stored.job)?.clone();
+        assignment.grant.task_number = stored.number;
         Some(Offer { assignment: Assignment { key, ..assignment }, lane, turn: stored.turn })
     }
 
@@ -188,7 +192,11 @@ mod tests {
                 digest: format!("{number:064}"),
                 queue: QueueView::from(&QueueConfig::default()),
                 rerun: false,
-                grant: Grant { name: Some(format!("sample{number}")), ..Grant::default() },
+                grant: Grant {
+                    name: Some(format!("sample{number}")),
+                    task_number: Some((1 << 30) + u64::from(number)),
+                    ..Grant::default()
+                },
             };
             let (state, orders) = match number {
                 0 => (State::Recalled, Vec::new()),

@@ -3,6 +3,7 @@
 use files::names::plain_name;
 use files::sealed::Kind;
 use plan::config::queues::{QueueConfig, ShellStartMode};
+use plan::hardware::Hardware;
 use plan::planner::Host;
 use plan::request::is_default;
 use plan::{Command, Exit, RunKey};
@@ -163,6 +164,9 @@ pub struct HostStatus {
     /// What it offers a guest, once its agent has found out.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub virtualization: Option<plan::config::machines::Virtualization>,
+    /// Its CPUs, GPUs and scratch space. An agent before release 0.4.0 reports none.
+    #[serde(skip_serializing_if = "is_default")]
+    pub hardware: Hardware,
     /// Where other hosts reach it for VXLANs and migrations.
     pub address: Option<std::net::Ipv4Addr>,
     /// The agent's latest sample.
@@ -188,6 +192,7 @@ impl HostStatus {
             in_use: self.in_use,
             has_qemu: self.has_qemu,
             virtualization: self.virtualization.clone(),
+            hardware: self.hardware.clone(),
             address: self.address,
         }
     }

@@ -44,6 +44,8 @@ struct Head {
     history: History,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     requests: Vec<Arc<Request>>,
+    #[serde(default, skip_serializing_if = "plan::request::is_default")]
+    next_task_number: u64,
 }
 
 /// A queue as it was after a journal record.
@@ -79,6 +81,7 @@ pub fn publish<'a>(disk: &Disk, layout: &Layout, term: u64, seq: u64, queue: &'a
         switches: queue.switches.clone(),
         history: queue.history.clone(),
         requests,
+        next_task_number: queue.next_task_number,
     };
     push(&mut out, &head)?;
     for (job, place) in queue.jobs.values().zip(request_places) {
@@ -120,6 +123,7 @@ pub fn load(layout: &Layout) -> Result<Snapshot> {
     let mut queue = Queue::default();
     (queue.accepted, queue.down, queue.switches, queue.history) =
         (head.accepted, head.down, head.switches, head.history);
+    queue.next_task_number = head.next_task_number;
     // An older format repeats the requests, and a request takes more memory than the rest of a job.
     let mut repeated = HashSet::<Arc<Request>>::new();
     let restore = |mut job: Job| {

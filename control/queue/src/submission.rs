@@ -386,6 +386,8 @@ impl Spec {
             notes: self.notes.clone(),
             overrides: None,
             slurm: self.slurm.clone(),
+            first_task_number: None,
+            has_dialect: self.dialect.is_some(),
         }
     }
 }

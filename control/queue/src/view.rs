@@ -43,6 +43,11 @@ pub fn host_names(layout: &Layout, settings: &Settings) -> Result<BTreeSet<Strin
     Ok(names.iter().cloned().collect())
 }
 
+/// Whether the settings can name Unix groups. Otherwise nobody need look them up.
+pub fn needs_groups(settings: &Settings) -> bool {
+    !settings.access_lists.is_empty() || !settings.reservations.is_empty()
+}
+
 /// `None` for a file that is another user's, has just been taken, or is the master's to refuse.
 fn if_readable<T>(read: Result<T>) -> Result<Option<T>> {
     match read {
@@ -201,7 +206,7 @@ impl View {
     /// A user whom the database does not know is left out, as by the master.
     pub fn groups_of(&self, uids: impl IntoIterator<Item = u32>) -> Groups {
         let look_up = |uid| Some((uid, users::groups_of(&users::by_uid(uid).ok()??).ok()?));
-        uids.into_iter().filter(|_| !self.settings.access_lists.is_empty()).filter_map(look_up).collect()
+        uids.into_iter().filter(|_| needs_groups(&self.settings)).filter_map(look_up).collect()
     }
 
     /// The planner's input at the present time.

@@ -15,6 +15,7 @@
 //!
 //! [`end_jobs`] ends the runs when the host shuts down.
 
+mod hardware;
 pub(crate) mod host;
 mod inbox;
 mod launch;
@@ -125,6 +126,7 @@ pub(crate) struct Agent {
     details: queue::sample::Details,
     /// What the host offers a guest.
     virtualization: Option<plan::config::machines::Virtualization>,
+    hardware: plan::hardware::Hardware,
 }
 
 impl Agent {
@@ -141,6 +143,7 @@ impl Agent {
             u64::try_from(std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_micros()).unwrap_or(0);
         Ok(Agent {
             inbox: inbox::Inbox::new(layout.assign(&config.hostname)),
+            hardware: hardware::last_reported(&layout, &config.hostname)?,
             layout,
             config,
             disk,
@@ -319,12 +322,13 @@ impl Agent {
             suspend: has(Order::Suspend),
         };
         let dir = self.spool.dir(key);
-        orders.write(&self.disk, &dir, local.orders.unwrap_or_else(|| Orders::read(&dir)))?;
-        local.orders = Some(orders);
+        // The amendments first: the grace time of a preemption must be there when the shepherd sees the order.
         if let Some(amendments) = self.inbox.amendments(key).filter(|new| **new != local.amendments) {
             crate::spool::write_amendments(&self.disk, &dir, amendments)?;
             local.amendments.clone_from(amendments);
         }
+        orders.write(&self.disk, &dir, local.orders.unwrap_or_else(|| Orders::read(&dir)))?;
+        local.orders = Some(orders);
         Ok(())
     }
 
@@ -427,6 +431,7 @@ impl Agent {
             details: self.details.clone(),
             has_qemu: vm::qemu::is_installed(),
             virtualization: self.virtualization.clone(),
+            hardware: self.hardware.clone(),
             address: self.config.address.or_else(host::address),
             protocol: Some(files::version::PROGRAM),
             ..facts

@@ -1,6 +1,6 @@
 //! The main loop of an agent process: it holds its host's lock, and takes it again after any loss.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use files::clock::SteadyClock;
@@ -17,6 +17,7 @@ use ha::failover::FailoverFile;
 use ha::held::{self, HeldLock, Loss, Terms};
 use monitor::sampler::Sampler;
 use monitor::{custom, export};
+use plan::config::settings::InForce;
 use queue::mailbox::Stamp;
 use queue::paths::QueuePaths;
 use rustix::thread::CapabilitySet;
@@ -24,10 +25,12 @@ use services::paths::ServicePaths;
 use vm::paths::VmPaths;
 use vm::qemu::Surveyor;
 
+use super::hardware::Finder;
 use super::launch::Processes;
 use super::workstation::Workstation;
 use super::{Agent, Dir, shutdown};
 use crate::config::AgentConfig;
+use crate::shepherd::HostRules;
 use crate::spool::Spool;
 
 /// Pause before another try after a failure that may pass, such as a mount that is away.
@@ -57,6 +60,8 @@ pub fn run(config: &AgentConfig, stop: &Stop) -> Result<()> {
         spool,
         managers: None,
         surveyor: Surveyor::default(),
+        finder: Finder::new(Path::new("/")),
+        host_rules: HostRules::default(),
         newest_mailbox: None,
         warn_once: WarnOnce::default(),
     };
@@ -131,6 +136,8 @@ struct Process<'a> {
     /// The threads for services and VMs. They are started once this agent has had its host's lock.
     managers: Option<[Background; 2]>,
     surveyor: Surveyor,
+    finder: Finder,
+    host_rules: HostRules,
     /// The highest stamp of any mailbox that this process has read.
     newest_mailbox: Option<Stamp>,
     warn_once: WarnOnce,
@@ -159,6 +166,21 @@ impl Process<'_> {
             Some(loss) => Err(std::io::Error::other(loss.to_string()))
                 .at("keep", &host_lock(&layout, &self.config.hostname)),
         }
+    }
+
+    /// Applies the settings in force to this host.
+    fn configure(&mut self, layout: &Layout, workstation: &mut Workstation) -> Result<()> {
+        let settings = match InForce::load(layout) {
+            // The master reports this, and starts no job meanwhile.
+            Err(error @ Error::Config(_)) => {
+                tracing::debug!(%error, "no settings");
+                return Ok(());
+            }
+            loaded => loaded?.settings,
+        };
+        workstation.configure(&settings, &self.config.hostname);
+        self.finder.configure(&settings, &self.config.hostname);
+        self.host_rules.apply(&self.config.spool, &settings)
     }
 
     /// Returns at `stop`, and at the end of the lock. It fails when the count of rollbacks is no longer `rollbacks`.
@@ -195,12 +217,15 @@ impl Process<'_> {
                 let longest_period = failover.now.host_heartbeat(true);
                 agent.repeater.iter().for_each(|repeater| repeater.set_period(longest_period));
                 next_beat = next_beat.min(Instant::now() + longest_period);
-                workstation.configure(layout, &self.config.hostname)?;
+                self.configure(layout, &mut workstation)?;
             }
             sampler.set_idle(agent.runs.is_empty());
             let virtualization = self.surveyor.latest();
             if virtualization != agent.virtualization.as_ref() {
                 (agent.virtualization, next_beat) = (virtualization.cloned(), Instant::now());
+            }
+            if self.finder.update(&mut agent.hardware, !agent.runs.is_empty()) {
+                next_beat = Instant::now();
             }
             if Instant::now() >= next_beat {
                 agent.in_use = workstation.is_in_use(self.stop);

@@ -3,11 +3,10 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use files::layout::Layout;
-use files::{Error, Result, Stop};
+use files::Stop;
 use ha::hook;
 use plan::config::hosts::HostConfig;
-use plan::config::settings::InForce;
+use plan::config::settings::Settings;
 
 /// The time limit of `in_use_command`. The agent's heartbeat waits for it.
 const COMMAND_LIMIT: Duration = Duration::from_secs(1);
@@ -21,16 +20,8 @@ pub(super) struct Workstation {
 }
 
 impl Workstation {
-    pub fn configure(&mut self, layout: &Layout, host: &str) -> Result<()> {
-        match InForce::load(layout) {
-            Ok(in_force) => {
-                self.config = in_force.settings.host(host).filter(|host| host.workstation).cloned()
-            }
-            // The master reports this, and starts no job meanwhile.
-            Err(error @ Error::Config(_)) => tracing::debug!(%error, "no settings"),
-            Err(error) => return Err(error),
-        }
-        Ok(())
+    pub fn configure(&mut self, settings: &Settings, host: &str) {
+        self.config = settings.host(host).filter(|host| host.workstation).cloned();
     }
 
     pub fn is_in_use(&mut self, stop: &Stop) -> bool {

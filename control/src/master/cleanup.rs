@@ -7,6 +7,7 @@ use std::path::Path;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use files::clock::now_ms;
 use files::layout::Layout;
 use files::{Error, Result};
 use plan::JobId;
@@ -20,6 +21,10 @@ use super::sweeper::{Outcome, Pass, STREAMS_EVERY, Sweeper};
 
 /// How often the directories of VMs and images are swept.
 const MACHINES_EVERY: Duration = Duration::from_secs(5);
+/// How often the records of steps are swept.
+const STEPS_EVERY: Duration = Duration::from_secs(3600);
+/// The first such sweep of a term keeps out of the way of the takeover.
+const FIRST_STEPS_AFTER: Duration = Duration::from_secs(60);
 
 /// The state of the clean-up.
 #[derive(Debug)]
@@ -27,6 +32,9 @@ pub(super) struct Cleanup {
     first_id: u64,
     streams_due: Instant,
     machines_due: Instant,
+    steps_due: Instant,
+    /// The last sweep of the records of steps. It can take long, so it is no part of a pass.
+    steps: Option<JoinHandle<()>>,
     /// The jobs in the queue whose submission may still be in their claim.
     pub unspooled: BTreeSet<JobId>,
     /// The jobs that have ended since the last pass began.
@@ -39,9 +47,17 @@ pub(super) struct Cleanup {
 impl Cleanup {
     pub fn new(layout: &Layout) -> Result<Cleanup> {
         let now = Instant::now();
-        let (first_id, (unspooled, dropped, pass)) = (claims::first_id(layout)?, Default::default());
-        let job_snapshots = JobSnapshots::new(now);
-        Ok(Cleanup { first_id, streams_due: now, machines_due: now, unspooled, dropped, job_snapshots, pass })
+        Ok(Cleanup {
+            first_id: claims::first_id(layout)?,
+            streams_due: now,
+            machines_due: now,
+            steps_due: now + FIRST_STEPS_AFTER,
+            steps: None,
+            unspooled: BTreeSet::new(),
+            dropped: Vec::new(),
+            job_snapshots: JobSnapshots::new(now),
+            pass: None,
+        })
     }
 
     /// Leaves the submission of a job that is over to the next pass.
@@ -52,6 +68,10 @@ impl Cleanup {
 
     pub fn is_sweeping(&self) -> bool {
         self.pass.as_ref().is_some_and(|pass| !pass.is_finished())
+    }
+
+    fn is_sweeping_steps(&self) -> bool {
+        self.steps.as_ref().is_some_and(|sweep| !sweep.is_finished())
     }
 }
 
@@ -82,7 +102,24 @@ impl Master {
             self.cleanup.first_id = first;
         }
         self.delete_job_snapshots(now)?;
+        self.sweep_steps(now)?;
         sweeper.map_or(Ok(()), |sweeper| self.begin_pass(sweeper, now))
+    }
+
+    /// Begins to remove the old records of steps, if that is due.
+    fn sweep_steps(&mut self, now: Instant) -> Result<()> {
+        if self.cleanup.is_sweeping_steps() || !is_due(&mut self.cleanup.steps_due, STEPS_EVERY, now) {
+            return Ok(());
+        }
+        let layout = self.layout.clone();
+        let jobs: BTreeSet<JobId> = self.queue.jobs.keys().copied().collect();
+        let thread = std::thread::Builder::new().name("steps".into()).spawn(move || {
+            if let Err(error) = queue::steps::remove_old(&layout, |job| jobs.contains(&job), now_ms()) {
+                tracing::warn!(%error, "old records of steps stay until the next clean-up");
+            }
+        });
+        self.cleanup.steps = Some(thread.map_err(|error| Error::Config(format!("no thread: {error}")))?);
+        Ok(())
     }
 
     /// Abandons the numbers that the last pass has found expired.
@@ -137,7 +174,7 @@ impl Master {
 #[cfg(test)]
 impl Cleanup {
     pub fn wait(&self) {
-        while self.is_sweeping() {
+        while self.is_sweeping() || self.is_sweeping_steps() {
             std::thread::sleep(Duration::from_micros(200));
         }
     }
@@ -148,6 +185,21 @@ impl Cleanup {
 mod tests {
     use super::*;
     use crate::testing::{cluster, submit};
+
+    #[test]
+    fn old_records_of_steps_are_removed_unless_their_job_lives() {
+        let (_dir, layout) = cluster();
+        let mut master = Master::for_test(&layout, files::disk::Disk::default()).unwrap();
+        submit(&layout);
+        master.scan().unwrap();
+        let dir = layout.steps().join(rustix::process::geteuid().as_raw().to_string());
+        files::layout::make(&master.disk, &dir, 0o755, false).unwrap();
+        for run in ["1.1.1", "2.1.1"] {
+            std::fs::File::create(dir.join(run)).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        }
+        master.sweep(Instant::now() + STEPS_EVERY).unwrap();
+        assert_eq!(files::disk::names(&dir).unwrap(), ["1.1.1"]);
+    }
 
     #[test]
     fn first_id_advances_while_a_pass_is_under_way() {

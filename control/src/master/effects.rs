@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use files::{Result, disk};
+use files::{Result, disk, version};
 use ha::contender;
 use plan::config::queues::QueueConfig;
+use plan::hardware::Hardware;
 use plan::{Effect, Job, JobId, Run, RunKey, Share};
 use queue::grant::Grant;
 use queue::mailbox;
@@ -41,26 +42,27 @@ impl Master {
         let queue = on_host.as_deref().unwrap_or(&removed);
         let all_slots = |share: &Share| {
             let fixed = self.settings.host(&share.host).and_then(|host| host.slots);
-            fixed.or(self.hosts.planned.get(&share.host).map(|host| host.slots)).unwrap_or(0).max(share.slots)
+            fixed.or(self.hosts.status(&share.host).map(|status| status.slots)).unwrap_or(0).max(share.slots)
         };
         let has_whole_hosts = job.new.slurm.is_some() && job.new.request.is_exclusive();
+        let unknown = Hardware::default();
+        let hardware = self.hosts.status(host).map_or(&unknown, |status| &status.hardware);
+        let mut grant = Grant {
+            returns: run.returns,
+            whole_hosts: run.allocation.shares.iter().filter(|_| has_whole_hosts).map(all_slots).collect(),
+            task_number: job.new.task_numbers().and_then(|numbers| numbers.of(key.task)),
+            ..Grant::new(&self.settings, queue, &job.new, &run.allocation, host, hardware)
+        };
+        if self.cluster_version < version::SCHEDULER_5 {
+            grant.for_version_4();
+        }
         Assignment {
             key,
             uid: job.new.uid,
             digest: job.new.digest.clone(),
             queue: QueueView::from(queue),
             rerun: run.allocation.rerun,
-            grant: Grant {
-                returns: run.returns,
-                whole_hosts: run
-                    .allocation
-                    .shares
-                    .iter()
-                    .filter(|_| has_whole_hosts)
-                    .map(all_slots)
-                    .collect(),
-                ..Grant::new(&self.settings, queue, &job.new, &run.allocation, host)
-            },
+            grant,
         }
     }
 

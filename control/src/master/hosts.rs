@@ -52,9 +52,14 @@ struct Known {
 }
 
 impl Hosts {
+    /// A host's last heartbeat, which may be from before this term.
+    pub fn status(&self, host: &str) -> Option<&HostStatus> {
+        self.known.get(host)?.status.as_ref()
+    }
+
     /// The sample in a host's last heartbeat.
     pub fn metrics(&self, host: &str) -> Option<&queue::sample::Sample> {
-        Some(&self.known.get(host)?.status.as_ref()?.metrics)
+        Some(&self.status(host)?.metrics)
     }
 
     /// Whether a host's agent has asked for jobs in this term.
@@ -270,18 +275,17 @@ mod tests {
         beat_as(master, beat, Some(version::PROGRAM));
     }
 
+    fn status(beat: u64, protocol: Option<u16>) -> HostStatus {
+        HostStatus { host: "n".into(), slots: 2, beat, accepting: true, protocol, ..HostStatus::default() }
+    }
+
     fn beat_as(master: &mut Master, beat: u64, protocol: Option<u16>) {
-        let status = HostStatus {
-            host: "n".into(),
-            slots: 2,
-            beat,
-            accepting: true,
-            protocol,
-            ..HostStatus::default()
-        };
-        Disk::default()
-            .publish(&master.layout.status(), "n", &sealed::seal_json(HOST, &status).unwrap(), 0o644)
-            .unwrap();
+        send(master, &status(beat, protocol));
+    }
+
+    fn send(master: &mut Master, status: &HostStatus) {
+        let bytes = sealed::seal_json(HOST, status).unwrap();
+        Disk::default().publish(&master.layout.status(), "n", &bytes, 0o644).unwrap();
         master.scan().unwrap();
     }
 
@@ -362,6 +366,48 @@ mod tests {
 
         beat(&mut master, 3);
         assert_eq!(listed(&master), ["1.1.1", "2.1.1"]);
+    }
+
+    /// The grants of the runs that are offered to the host.
+    fn grants(layout: &files::layout::Layout) -> Vec<queue::grant::Grant> {
+        let offered = |entry: queue::mailbox::Entry| match entry.state {
+            queue::mailbox::State::Offered(offer) => Some(offer.assignment.grant),
+            _ => None,
+        };
+        Mailbox::read(&layout.assign("n")).unwrap().runs.into_values().filter_map(offered).collect()
+    }
+
+    #[test]
+    fn a_new_master_offers_the_same_gpus_and_task_numbers() {
+        let (_dir, layout) = cluster();
+        std::fs::create_dir_all(layout.assign("n")).unwrap();
+        crate::testing::configure(&layout, "find_gpus = true\nconfine_gpus = true\n");
+        let claim = queue::claims::Claim::new(&layout).unwrap();
+        let mut spec = crate::testing::spec(claim.id.0);
+        spec.array = plan::TaskRange::new(1, 2, 1);
+        spec.slurm = Some(Box::default());
+        spec.request.hard.insert("gpu".into(), plan::config::resources::Value::Amount(1));
+        claim.fill(&Disk::default(), &layout, &crate::testing::signed(&layout, &spec)).unwrap();
+        let mut master = Master::for_test(&layout, Disk::default()).unwrap();
+        let mut status = status(1, Some(version::PROGRAM));
+        let gpu = |file: &str| plan::hardware::Gpu { files: vec![file.into()], ..Default::default() };
+        status.hardware.gpus = vec![gpu("/dev/a"), gpu("/dev/b")];
+        send(&mut master, &status);
+
+        let offered = grants(&layout);
+        let first = plan::slurm::TASK_NUMBERS.start;
+        assert_eq!(
+            Vec::from_iter(offered.iter().map(|grant| grant.task_number)),
+            [Some(first), Some(first + 1)]
+        );
+        assert_eq!(
+            Vec::from_iter(offered.iter().map(|grant| grant.denied_devices.concat())),
+            ["/dev/b", "/dev/a"]
+        );
+        master.close().unwrap();
+        let master = Master::for_test(&layout, Disk::default()).unwrap();
+        assert_eq!(grants(&layout), offered);
+        assert_eq!(master.queue.next_task_number, first + 2);
     }
 
     #[test]

@@ -10,7 +10,7 @@ use files::sealed::MESSAGE_MAX;
 use files::watch::Changes;
 use files::{At, Error, Result, disk, shown, version};
 use plan::ids::plain_number;
-use plan::{Actor, Command, JobId, NewJob, Queue, Refusal};
+use plan::{Actor, Command, JobId, NewJob, Queue, Refusal, admission};
 use queue::limits::{ID_WINDOW, SUBMISSION_MAX};
 use queue::message::COMMAND_PREFIX;
 use queue::paths::QueuePaths;
@@ -121,7 +121,8 @@ impl Master {
             }
             Ok(new) => {
                 self.cleanup.unspooled.insert(id);
-                self.queue.submit(new)
+                let has_task_numbers = self.cluster_version >= version::SCHEDULER_5;
+                self.queue.submit(if has_task_numbers { self.queue.numbered(new) } else { new })
             }
             Err(reason) => {
                 self.reject(&path, &reason)?;
@@ -154,7 +155,8 @@ impl Master {
         let mut new = spec.job(file.uid, self.owners.names(file.uid), submission::digest(&file.bytes));
         // `qsub` refuses such a job. One that gets here all the same may have been promised a run, so it is kept.
         let jobs = self.queue.counts().get(&new.uid).copied().unwrap_or(0);
-        new.system_hold = self.settings.max_jobs(&new.owner).is_some_and(|most| jobs >= most);
+        new.system_hold = self.settings.max_jobs(&new.owner).is_some_and(|most| jobs >= most)
+            || admission::check_submit_limit(&self.settings, &self.queue, &new).is_err();
         Ok(new)
     }
 

@@ -64,6 +64,7 @@ use queue::ledger::LedgerFile;
 use queue::message::{Active, MASTER};
 use queue::recover::Follower;
 use queue::snapshot;
+use queue::view::needs_groups;
 
 use crate::config::{MasterConfig, SNAPSHOT_EVERY};
 
@@ -334,7 +335,7 @@ impl Master {
         }
         // After the intake, because a job with newer settings can arrive as soon as the version has risen.
         self.follow_cluster_version()?;
-        if !self.settings.access_lists.is_empty() {
+        if needs_groups(&self.settings) {
             self.owners.refresh_groups(self.queue.counts().keys().copied());
         }
         // In the order of their numbers, so that one pass follows a chain of jobs to its end.
@@ -356,6 +357,9 @@ impl Master {
     fn decide(&mut self, mut record: Record) -> Result<()> {
         if let Record::Submitted(new) | Record::Altered(new) = &mut record {
             self.note_forgotten_outcomes(new)?;
+            if self.cluster_version < version::SCHEDULER_5 {
+                new.for_version_4();
+            }
         }
         if let Record::Deleted { job, tasks, force, at_ms, uid, ledger, .. } = &mut record
             && let Some(job) = self.queue.jobs.get(job)

@@ -125,6 +125,7 @@ fn describe(record: &Record) -> String {
         Record::TimeLimited { .. } => "the time limit of a run changed".into(),
         Record::Signalled { .. } => "a run got a signal".into(),
         Record::Evicted { .. } => "a run was rescheduled".into(),
+        Record::Preempted { by, .. } => format!("runs were preempted for job {by}"),
         Record::Switched { queue, .. } => format!("the queue {queue} changed its state"),
         Record::HostState { host, .. } => format!("the host {host} changed its state"),
     }

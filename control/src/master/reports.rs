@@ -75,8 +75,10 @@ impl Master {
         let Some((job, run)) = self.queue.live(key) else { return Ok(()) };
         let breaks_queue = matches!(exit.failed, failed::PROLOG | failed::EPILOG).then(|| {
             tracing::warn!(run = %key, host, reason = exit.reason, "the queue is in error state on this host");
+            let share = run.allocation.shares.iter().find(|share| share.host == host);
+            let queue = share.map_or(run.allocation.queue(), |share| &share.queue);
             Record::Switched {
-                queue: self.settings.queue_name(run.allocation.queue()).to_owned(),
+                queue: self.settings.queue_name(queue).to_owned(),
                 host: Some(host.to_owned()),
                 switch: Switch::Error(Some(format!("job {}: {}", key.job, exit.reason))),
             }
