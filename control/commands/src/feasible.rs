@@ -6,13 +6,13 @@
 use files::clock::now_ms;
 use files::layout::Layout;
 use files::users::{self, Person};
-use files::{Result, disk};
+use files::{Result, disk, version};
 use plan::config::queues::QueueConfig;
 use plan::config::settings::{Member, Settings};
 use plan::planner::{self, Assume, Groups, Host, World};
 use plan::request::is_default;
 use plan::{NewJob, Queue, Request};
-use queue::view::Hosts;
+use queue::view::{Hosts, needs_groups};
 
 use crate::warn;
 
@@ -29,7 +29,7 @@ pub(crate) fn warn_if_impossible(layout: &Layout, settings: &Settings, new: &New
 
 /// Whether a queue's own settings let it take a job on some host. That is assumed if the owner's groups are unknown.
 pub(crate) fn may_use(settings: &Settings, queue: &QueueConfig, request: &Request, owner: &Person) -> bool {
-    let groups = if settings.access_lists.is_empty() { Ok(Vec::new()) } else { users::groups_of(owner) };
+    let groups = if needs_groups(settings) { users::groups_of(owner) } else { Ok(Vec::new()) };
     groups.ok().is_none_or(|groups| {
         planner::takes(settings, queue, request, Member { name: &owner.name, groups: Some(&groups) })
     })
@@ -46,18 +46,26 @@ pub(crate) fn obstacles(
     if is_default(&*new.request) || !settings.machines.elastic.is_empty() {
         return Ok(Vec::new());
     }
-    let own_groups = (!settings.access_lists.is_empty()).then(|| users::groups_of(owner)).transpose()?;
+    let own_groups = needs_groups(settings).then(|| users::groups_of(owner)).transpose()?;
     let groups: Groups = own_groups.map(|groups| (new.uid, groups)).into_iter().collect();
     let mut names = disk::names(&layout.status())?;
     names.retain(|name| files::names::plain_name(name) && !name.starts_with(disk::UNFINISHED));
+    let cluster_version = version::of_cluster(layout.root())?;
     let (queue, mut hosts, mut reasons) = (Queue::default(), Hosts::new(), Vec::new());
     for (read, name) in (1..).zip(&names) {
         let status = queue::heartbeat::read(layout, name)?;
         let idle = |host: Host| Host { up: true, available_bytes: host.memory_bytes, ..host };
         hosts.extend(status.map(|status| (name.clone(), idle(status.for_planner(true)))));
         if usize::is_power_of_two(read) || read == names.len() {
-            let world =
-                World { queue: &queue, settings, hosts: &hosts, vms: &[], groups: &groups, now_ms: now_ms() };
+            let world = World {
+                queue: &queue,
+                settings,
+                hosts: &hosts,
+                vms: &[],
+                groups: &groups,
+                now_ms: now_ms(),
+                cluster_version,
+            };
             reasons = planner::verify(world, new, Assume::Idle);
             if reasons.is_empty() {
                 break;

@@ -9,7 +9,7 @@ use plan::{Command, JobId, NewJob, Refusal};
 
 use crate::job_command::{Changes, SelectedJob};
 use crate::options::{self, Options, Tool, Validation};
-use crate::{Failure, Output, feasible, find, request, run, submit, view};
+use crate::{Failure, Output, feasible, find, request, run, submit, view, warn};
 
 const HELP: &str = "\
 usage: qalter [options] JOB,... | -u USER,...
@@ -19,6 +19,7 @@ Changes jobs: by number, name or pattern. Tasks that run keep their resources an
 It takes the options of qsub, except -t, -b, -shell, -C, -V, -now and -sync. An option replaces the job's value whole,
 so -l drops the requests that it does not repeat. All users can read the values of -v.
 
+  -ar NONE, -binding none    take a reservation or a binding back
   -h u|o|s        set a hold, as qhold does
   -h U|O|S        release it
   -w v|p          only say whether the job could start in an idle cluster, or now
@@ -34,6 +35,9 @@ fn qalter(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
     let (options, words) = options::parse(Tool::Alter, args).map_err(Failure::new)?;
     let (mut changes, jobs) = Changes::of_jobs(&words, &options.users)?;
     request::warn_of_pitfalls(&options, &changes.view.settings);
+    if options.terse {
+        warn("-terse has no effect: qalter prints no job number");
+    }
     let mut overrides = request::overrides(&options, &find::working_directory()?);
     if changes.view.settings.compatibility.grid_engine_variables && !options.variables.is_empty() {
         options.variables.keys().for_each(|name| _ = overrides.environment.entry(name.clone()).or_default());
@@ -57,6 +61,10 @@ fn alter(changes: &mut Changes, job: JobId, options: &Options, overrides: &Overr
     let mut new = old.clone();
     if *overrides != Overrides::default() {
         new.overrides.get_or_insert_default().add(overrides);
+    }
+    // A Slurm job has its errors in its output only as long as it names no file for them.
+    if new.slurm.is_some() && options.stderr.is_some() && options.join.is_none() {
+        new.overrides.get_or_insert_default().join = Some(false);
     }
     let mut checked = request::apply(options, &mut new, &view.settings, Some(&view.queue));
     // A job whose queue has been removed can still be held or renamed.
@@ -112,6 +120,8 @@ fn answers_of_grid_engine(changes: &Changes, new: &NewJob, o: &Options) -> Vec<S
         ("master hard queue list", o.master_queues.is_some()),
         ("parallel environment", o.parallel.is_some()),
         ("slot range", o.parallel.is_some()),
+        ("core binding", o.binding.is_some()),
+        ("advance reservation", o.reservation.is_some()),
         ("project", o.project.is_some()),
         ("checkpointing", o.checkpoint.is_some() || o.occasions.is_some()),
         ("reservation behaviour", o.reserve.is_some()),
@@ -160,6 +170,8 @@ fn differences(old: &NewJob, new: &NewJob) -> Vec<&'static str> {
         ("soft resource list", before.soft != after.soft),
         ("queue list", queues(before) != queues(after)),
         ("parallel environment", before.parallel != after.parallel),
+        ("core binding", before.cores != after.cores),
+        ("advance reservation", before.reservation != after.reservation),
         ("project", before.project != after.project),
         ("checkpointing", before.checkpoint != after.checkpoint),
         ("reservation behaviour", before.no_reservation != after.no_reservation),
@@ -169,6 +181,7 @@ fn differences(old: &NewJob, new: &NewJob) -> Vec<&'static str> {
             "mail options",
             (&old.notes.mail_at, &old.notes.mail_to) != (&new.notes.mail_at, &new.notes.mail_to),
         ),
+        ("job share", old.notes.job_share != new.notes.job_share),
         ("context", old.notes.context != new.notes.context),
         ("files or environment", old.overrides != new.overrides),
     ];

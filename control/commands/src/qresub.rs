@@ -49,6 +49,8 @@ fn qresub(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
                     // They are noted by the places in the old array.
                     spec.waits.conditions.list.iter_mut().for_each(|dependency| dependency.barred = None);
                 }
+                // A Slurm job has its errors in its output only as long as it names no file for them.
+                spec.join &= spec.slurm.is_none() || options.stderr.is_none();
                 submitter.complete(&mut spec, &options)?;
                 if submitter.validate(&spec, &options)? {
                     submitter.submit(&mut spec, &script)?;

@@ -7,13 +7,11 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use files::version;
 use plan::config::queues::{QueueConfig, ShellStartMode};
 use queue::limits::SUBMISSION_MAX;
 use queue::submission::Spec;
-use queue::variables::placeholder;
 
-use crate::options::{self, Options, Tool, directives, text};
+use crate::options::{self, Options, Tool, directives, ineffective, text};
 use crate::submit::{Submitter, announce};
 use crate::wait::{self, Progress};
 use crate::{Failure, UNABLE, feasible, finish, qstat, text_args, warn, warnings};
@@ -47,6 +45,9 @@ Resources
   -hard, -soft    the following -l and -q are required, or only preferred
   -pe NAME N[-M]  N to M slots in a parallel environment: smp (one host), mpi (several)
   -masterq QUEUE@HOST   the first host of a parallel job
+  -binding [set|env|pe] linear:N | striding:N:STEP | explicit:SOCKET,CORE[:...]    cores on each host
+  -l qos=NAME     quality of service
+  -ar NAME        run in this reservation; the same as -l reservation=NAME
   -P PROJECT      project
   -A ACCOUNT      string for the accounting
   -p N            priority, -1023 to 1024 (users: up to 0)
@@ -110,7 +111,6 @@ fn qsub(args: Vec<OsString>) -> Result<(), Failure> {
 fn submit(submitter: &Submitter, command_line: Options, rest: Vec<String>) -> Result<(), Failure> {
     let (mut spec, script, options) = gather(submitter, command_line, rest)?;
     submitter.complete(&mut spec, &options)?;
-    check_cluster_version(submitter, &spec)?;
     warn_of_ignored_first_line(submitter, &spec, &script);
     if options.verify {
         return qstat::describe_submission(&mut std::io::stdout().lock(), &submitter.settings, &spec);
@@ -133,19 +133,6 @@ fn submit(submitter: &Submitter, command_line: Options, rest: Vec<String>) -> Re
     signals.map_or(Ok(()), |signals| wait::wait_for(&submitter.layout, &spec, &signals, options.terse))
 }
 
-/// Refuses the directives that a master or an agent of release 0.2.0 would misread.
-fn check_cluster_version(submitter: &Submitter, spec: &Spec) -> Result<(), Failure> {
-    let paths = [&spec.stdin, &spec.stdout, &spec.stderr].into_iter().flatten();
-    let mut placeholders =
-        paths.flat_map(|path| path.split('$').skip(1)).filter_map(|rest| placeholder(rest, false));
-    let what = match (spec.omitted.is_empty(), placeholders.any(|found| found.width > 0)) {
-        (false, _) => "an array whose tasks are not evenly spaced",
-        (_, true) => "a padded number in a file name",
-        _ => return Ok(()),
-    };
-    Ok(version::require(submitter.layout.root(), version::SCHEDULER, what)?)
-}
-
 /// Reads the script, and merges the options of all sources.
 pub(crate) fn gather(
     submitter: &Submitter,
@@ -157,10 +144,11 @@ pub(crate) fn gather(
     let mut outside = options.clone();
     outside.merge(command_line.clone());
     let mut rest = rest.into_iter();
+    let mut own = Options::default();
     let (mut spec, script) = match read_source(rest.next(), outside.binary == Some(true))? {
         Source::Script { path, bytes } => {
             let script = text::clean_script(&bytes, &mut options.warnings).map_err(Failure::new)?;
-            options.merge(directives::read(&script, &outside, &submitter.here).map_err(Failure::new)?);
+            own = directives::read(&script, &outside, &submitter.here).map_err(Failure::new)?;
             let name =
                 Path::new(&path).file_name().map_or(path.clone(), |name| name.to_string_lossy().into_owned());
             let shown = if submitter.settings.compatibility.grid_engine_output { path } else { name.clone() };
@@ -172,7 +160,9 @@ pub(crate) fn gather(
         }
     };
     spec.args = rest.collect();
-    options.merge(command_line);
+    own.merge(command_line);
+    options.merge(own.clone());
+    options.warnings.extend(ineffective::in_batch_job(&own, &options));
     Ok((spec, script, options))
 }
 

@@ -15,7 +15,7 @@ use plan::{JobId, NewJob, Queue, Request};
 use queue::submission::Spec;
 use queue::variables::{PLACEHOLDERS, placeholder};
 
-use crate::options::{ContextEdit, Options, ResourceRequest};
+use crate::options::{ContextEdit, Options, ResourceRequest, placement};
 use crate::warn;
 
 /// Nextflow writes the whole memory of a task under both names.
@@ -143,7 +143,7 @@ fn apply_request(options: &Options, request: &mut Request, settings: &Settings) 
         }
         _ => {}
     }
-    Ok(())
+    placement::apply(options, request, settings)
 }
 
 /// The requests by their proper names, and the names of those that count for each host. The last of a name wins.

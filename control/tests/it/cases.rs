@@ -217,6 +217,8 @@ fn traps_in_the_meaning_are_avoided() {
 
 fn what_cannot_be_honoured_is_refused_by_name() {
     let c = Cluster::stock(4);
+    // A cluster that looks for GPUs knows the resource `gpu`.
+    c.configure("scheduler.toml", "");
     eventually("the host is known", || c.root().join("status/node1").exists().then_some(()));
     for (file, names) in [
         ("sge-project.sh", ["physics", "line 3"]),

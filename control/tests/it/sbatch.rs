@@ -163,11 +163,9 @@ fn a_job_without_a_partition_gets_the_default() {
 
 fn a_job_that_needs_more_hosts_is_refused() {
     let c = Cluster::running(2);
-    for (option, value) in [("--nodes", "1-2"), ("--nodelist", "node1")] {
-        submit(&c, &format!("{option} {value} -n 2 -W"), "true");
-        let said = c.say(&["sbatch", option, value, "-n", "3", "--wrap", "true"]);
-        assert!(said.code == 1 && said.err.starts_with(&format!("sbatch: error: {option}")), "{said:?}");
-    }
+    submit(&c, "--nodelist node1 -n 2 -W", "true");
+    let said = c.say(&["sbatch", "--nodelist", "node1", "-n", "3", "--wrap", "true"]);
+    assert!(said.code == 1 && said.err.starts_with("sbatch: error: --nodelist"), "{said:?}");
 }
 
 fn only_new_features_wait_for_the_finalization() {

@@ -182,7 +182,9 @@ impl Draft<'_> {
             (spec, script, options) =
                 qsub::gather(submitter, native, words).map_err(|failure| denied(failure.text))?;
         } else {
+            options.binary = Some(true);
             options.shell.get_or_insert(false);
+            options.warnings.extend(options::ineffective::in_batch_job(&native, &options));
         }
         // The caller gets an id for each task, so only the caller makes an array.
         options.array =

@@ -4,7 +4,7 @@ use plan::TaskId;
 use plan::config::resources::whole;
 use plan::dependency::{Conditions, Dependency, Kind};
 use plan::ids::plain_number;
-use plan::slurm::split_raw_id;
+use plan::slurm::{is_task_number, split_raw_id};
 
 use super::Options;
 
@@ -46,10 +46,11 @@ pub(crate) fn parse(value: &str) -> Result<Conditions, String> {
     Ok(conditions)
 }
 
-/// Adds a directive's dependencies to the options of `qsub`. Those that Grid Engine has too become `-hold_jid`, which needs no
-/// finalized upgrade.
+/// Adds a directive's dependencies to the options of `qsub`. Those that Grid Engine has too become `-hold_jid`.
 pub(super) fn add(conditions: Conditions, o: &mut Options) -> Result<(), String> {
-    let is_plain = |dependency: &Dependency| dependency.kind == Kind::Any && dependency.task.is_none();
+    let is_plain = |dependency: &Dependency| {
+        dependency.kind == Kind::Any && dependency.task.is_none() && !is_task_number(dependency.job.0)
+    };
     if !conditions.any_of && conditions.list.iter().all(is_plain) {
         o.after.extend(conditions.list.iter().map(|dependency| dependency.job.to_string()));
         o.singleton |= conditions.singleton;

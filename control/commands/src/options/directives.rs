@@ -88,6 +88,9 @@ fn of_grid_engine(lines: Vec<Line<'_>>) -> Result<Options, String> {
     if options.prefix.take().is_some() || options.binary.take() == Some(true) {
         options.warnings.push("-C and -b y have no effect inside a script".into());
     }
+    if std::mem::take(&mut options.help) {
+        options.warnings.push("-help has no effect inside a script".into());
+    }
     Ok(options)
 }
 
@@ -112,6 +115,10 @@ fn translate<T: Translator>(lines: Vec<Line<'_>>, outside: &Options, here: &str)
         options.note_line(place, &words, hard);
     }
     translator.finish(&mut options, outside, here)?;
+    let conflicts = std::mem::take(&mut options.conflicts);
+    options
+        .warnings
+        .extend(conflicts.into_iter().map(|conflict| format!("{conflict}; one option has no effect")));
     // Both run a job again after the loss of its host, unless it says otherwise.
     options.rerun = options.rerun.or(outside.rerun).or(Some(true));
     Ok(options)

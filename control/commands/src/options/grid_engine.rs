@@ -5,7 +5,7 @@ use std::path::Path;
 use files::clock::now_ms;
 use files::{text_file, typography};
 use plan::config::resources::Kind;
-use plan::request::Parallel;
+use plan::request::{Binding, Parallel};
 use queue::lists::list;
 use queue::local_time;
 
@@ -16,8 +16,7 @@ use super::{ContextEdit, Options, Tool, Validation, text};
 const NESTING_MAX: u32 = 8;
 
 /// Options of Grid Engine that would change the result, each with what to do instead.
-const UNSUPPORTED: [(&str, &str); 5] = [
-    ("-ar", "there are no advance reservations"),
+const UNSUPPORTED: [(&str, &str); 4] = [
     ("-dl", "there are no deadlines; an operator can raise the priority"),
     ("-jsv", "there are no submission verifiers"),
     ("-ot", "there are no override tickets; use -p"),
@@ -156,11 +155,18 @@ impl Parser {
             "-R" => o.reserve = Some(yes_no(option, &value()?)?),
             "-tc" => o.task_limit = Some(number(option, &value()?)?),
             "-binding" => {
-                if matches!(value()?.as_str(), "env" | "pe" | "set") {
-                    value()?;
+                let mut text = value()?;
+                if matches!(text.as_str(), "env" | "pe" | "set") {
+                    text = format!("{text} {}", value()?);
                 }
-                o.warnings.push("-binding has no effect: jobs are not bound to cores".into());
+                match Binding::parse(&text) {
+                    Ok(binding) => o.binding = Some(Some(binding)),
+                    Err(_) if text.eq_ignore_ascii_case("none") => o.binding = Some(None),
+                    // Later Grid Engines have more strategies.
+                    Err(why) => o.warnings.push(format!("{why}, so it has no effect")),
+                }
             }
+            "-ar" => o.reservation = Some(Some(value()?).filter(|name| name != "0" && name != "NONE")),
             "-js" => {
                 o.job_share = Some(number(option, &value()?)?);
                 o.warnings.push("-js has no effect: -p orders your own jobs".into());
@@ -178,7 +184,12 @@ impl Parser {
             "-a" => o.start_ms = Some(local_time::parse_compact(&value()?, now_ms())?),
             "-r" => o.rerun = Some(yes_no(option, &value()?)?),
             "-ckpt" => o.checkpoint = Some(value()?),
-            "-c" => o.occasions = Some(occasions(&value()?)?),
+            "-c" => {
+                let text = value()?;
+                o.occasions = Some(occasions(&text)?);
+                let warning = "-c r has no effect: -r y runs a job again after the loss of its host";
+                o.warnings.extend(text.contains('r').then(|| warning.to_owned()));
+            }
             "-m" => o.mail_at = Some(values::mail_occasions(o.mail_at.as_deref(), &value()?)?),
             "-M" => o.mail_to.get_or_insert_default().extend(values::mail_addresses(&value()?)?),
             "-ac" | "-sc" => {

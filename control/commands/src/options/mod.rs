@@ -3,17 +3,22 @@
 //! Later wins: the cluster's file `config/sge_request`, `~/.sge_request`, `./.sge_request`, the script's
 //! [`directives`], the command line. `-clear` drops what was set so far.
 //!
-//! An option is honoured, or refused by name. One that cannot change the job's result gives a warning.
+//! An option is honoured, or refused by name. One that cannot change the job's result gives a warning
+//! (`every_option_has_an_effect_a_warning_or_a_refusal`).
 
 pub(crate) mod dependency;
 pub(crate) mod directives;
 pub(crate) mod getopt;
 mod grid_engine;
+pub(crate) mod ineffective;
 mod pbs;
+pub(crate) mod placement;
 pub(crate) mod slurm;
 pub(crate) mod text;
 pub(crate) mod values;
 
+#[cfg(test)]
+mod audit;
 #[cfg(test)]
 mod tests;
 
@@ -22,9 +27,10 @@ use std::path::{Path, PathBuf};
 
 use files::layout::Layout;
 use plan::admission::{AskedAs, Rejection};
+use plan::constraint::Constraint;
 use plan::dependency::Conditions;
 use plan::ids::plain_number;
-use plan::request::Parallel;
+use plan::request::{Binding, CoreRequest, GpuRequest, HostCount, Parallel};
 use plan::slurm::SlurmJob;
 use plan::{Ranges, TaskRange};
 use queue::submission::Dialect;
@@ -66,6 +72,11 @@ impl ResourceRequest {
 
     fn per_host(name: &str, value: impl ToString) -> ResourceRequest {
         ResourceRequest { per_host: true, ..ResourceRequest::new(name, value) }
+    }
+
+    /// The request for a boolean resource.
+    fn flag(name: &str, asked_as: AskedAs) -> ResourceRequest {
+        ResourceRequest { asked_as, ..ResourceRequest::new(name, true) }
     }
 }
 
@@ -123,6 +134,22 @@ pub(crate) struct Options {
     pub soft_queues: Option<Vec<String>>,
     pub master_queues: Option<Vec<String>>,
     pub parallel: Option<Parallel>,
+    /// The number of hosts for `parallel`, if its slots do not give that.
+    pub hosts: Option<HostCount>,
+    /// Slurm's options for GPUs. `-l gpu` is in `hard`.
+    pub gpus: Option<GpuRequest>,
+    /// A `--constraint` with alternatives.
+    pub any_of: Option<Constraint>,
+    pub tmp_bytes: Option<u64>,
+    /// Slurm's options for sockets, cores and threads.
+    pub cores: Option<CoreRequest>,
+    /// `-binding`. The inner `None` takes a binding back.
+    pub binding: Option<Option<Binding>>,
+    pub qos: Option<String>,
+    /// `--reservation` and `-ar`. The inner `None` takes a reservation back.
+    pub reservation: Option<Option<String>>,
+    /// `--clusters`.
+    pub clusters: Option<String>,
     pub project: Option<String>,
     pub account: Option<String>,
     pub priority: Option<i32>,
@@ -166,6 +193,8 @@ pub(crate) struct Options {
     /// `-clear` was among them.
     pub clear: bool,
     pub warnings: Vec<String>,
+    /// Why Slurm refuses the options. Release 0.3.0 took them, so the other fields have what it made of them.
+    pub conflicts: Vec<String>,
     /// The place and the words of each line that options were read from.
     pub lines: Vec<(String, String)>,
 }
@@ -176,6 +205,7 @@ impl Options {
         if later.clear {
             *self = Options { warnings: std::mem::take(&mut self.warnings), ..Options::default() };
         }
+        placement::give_way(self, &later);
         macro_rules! each {
             ($how:ident: $($field:ident)*) => { $( $how(&mut self.$field, later.$field); )* };
         }
@@ -188,8 +218,9 @@ impl Options {
         let or = |own: &mut bool, later: bool| *own |= later;
         each!(replace: name directory stdout stderr stdin join binary shell interpreter prefix array task_limit queues
             soft_queues master_queues parallel project account priority job_share reserve start_ms now rerun notify checkpoint
-            occasions mail_at mail_to conditions dialect slurm sync validation terminal);
-        each!(add: variables hard soft after after_arrays context users warnings lines);
+            occasions mail_at mail_to conditions dialect slurm sync validation terminal hosts gpus any_of tmp_bytes
+            cores binding qos reservation clusters);
+        each!(add: variables hard soft after after_arrays context users warnings conflicts lines);
         each!(or: all_variables snapshot hold singleton terse verify inherit no_stdin verbose help clear);
         self.hold_changes += &later.hold_changes;
     }
@@ -211,7 +242,9 @@ impl Options {
     /// The text of a rejection, with the line that has caused it.
     pub fn locate(&self, rejection: &Rejection) -> String {
         let names = |(_, line): &&(String, String)| {
-            line.split([' ', ',', '=']).any(|word| Some(word) == rejection.subject.word())
+            // `--gres=gpu:2` names the resource `gpu`.
+            let mut words = line.split([' ', ',', '=']).flat_map(|word| [Some(word), word.split(':').next()]);
+            words.any(|word| word == rejection.subject.word())
         };
         let place =
             self.lines.iter().rev().find(names).map(|(place, _)| place).filter(|place| !place.is_empty());
@@ -239,6 +272,8 @@ trait Translator: Default {
 pub(crate) fn parse(tool: Tool, words: Vec<String>) -> Result<(Options, Vec<String>), String> {
     let mut parser = Parser::new(tool);
     let rest = parser.command_line(words)?;
+    let ineffective = ineffective::with_tool(tool, &parser.options);
+    parser.options.warnings.extend(ineffective);
     Ok((parser.options, rest))
 }
 

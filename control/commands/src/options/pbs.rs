@@ -24,6 +24,7 @@ pub(super) struct PbsScript {
     scatter: bool,
     /// All chunks go to one host.
     pack: bool,
+    chunk_gpus: Option<u32>,
     chunk_bytes: Option<u64>,
     job_bytes: Option<u64>,
     /// `-j eo`.
@@ -89,7 +90,7 @@ impl Translator for PbsScript {
         Ok(())
     }
 
-    fn finish(self, o: &mut Options, outside: &Options, here: &str) -> Result<(), String> {
+    fn finish(mut self, o: &mut Options, outside: &Options, here: &str) -> Result<(), String> {
         let (chunks, cpus) = (self.chunks.unwrap_or(1), self.cpus.unwrap_or(1));
         let slots = chunks.saturating_mul(cpus);
         o.parallel = (slots > 1).then(|| match chunks == 1 || self.pack {
@@ -100,11 +101,24 @@ impl Translator for PbsScript {
                 ..Parallel::new(ParallelEnvironment::SEVERAL_HOSTS, slots, slots)
             },
         });
+        let on_host = |each: u32| each.saturating_mul(if self.pack { chunks } else { 1 });
+        o.hard.extend(self.chunk_gpus.map(|gpus| ResourceRequest::per_host(Resource::GPU, on_host(gpus))));
+        let ranks_per_host = self.pbs.ranks_per_host.map(on_host);
+        // `NCPUS` is the processors of a chunk for each of its ranks.
+        let cpus_for_ranks =
+            self.cpus.map(|cpus| if ranks_per_host.is_some() { on_host(cpus) } else { cpus });
+        self.pbs.ranks_per_host = ranks_per_host;
         let total = self.chunk_bytes.map(|bytes| bytes.saturating_mul(chunks.into())).or(self.job_bytes);
         o.hard.extend(total.map(|bytes| match chunks {
             1 => ResourceRequest::per_host("h_vmem", bytes),
             _ => ResourceRequest::new("h_vmem", bytes.div_ceil(slots.into())),
         }));
+        for (name, forms) in [("h_vmem", "mem, vmem, pmem and pvmem"), ("h_cpu", "cput and pcput")] {
+            let mut requests = o.hard.iter().filter(|asked| asked.name == name);
+            if requests.next().is_some_and(|first| requests.any(|later| later != first)) {
+                o.warnings.push(format!("-l {forms} set the same limit, so one of them has no effect"));
+            }
+        }
 
         let task = if o.array.is_some() || outside.array.is_some() { ".${TASK_ID}" } else { "" };
         if self.join_into_errors {
@@ -113,7 +127,7 @@ impl Translator for PbsScript {
         for path in [&mut o.stdout, &mut o.stderr] {
             *path = Some(self.output(path.as_deref().unwrap_or_default(), here));
         }
-        o.dialect = Some(Dialect::Pbs(Pbs { cpus: self.cpus, ..self.pbs }));
+        o.dialect = Some(Dialect::Pbs(Pbs { cpus: cpus_for_ranks, ..self.pbs }));
         Ok(())
     }
 }
@@ -196,7 +210,7 @@ impl PbsScript {
             // These two are counted for each host, so chunks cannot share one.
             "mpiprocs" => (self.pbs.ranks_per_host, self.scatter) = (Some(count(name, value)?), true),
             "ngpus" | "gpus" => {
-                o.hard.push(ResourceRequest::per_host(Resource::GPU, value));
+                self.chunk_gpus = Some(values::number(name, value)?);
                 self.scatter = true;
             }
             _ => o.hard.push(ResourceRequest::new(name, value)),
@@ -231,7 +245,7 @@ fn attribute(entry: &str, o: &mut Options) -> Result<(), String> {
     let word = |word: &str| {
         let bare = word.split('.').next().unwrap_or(word).trim_end_matches("array");
         match bare.trim_end_matches(']').split_once('[') {
-            Some((job, task)) if !task.is_empty() && !list.starts_with("afterany:") => {
+            Some((job, task)) if !task.is_empty() => {
                 format!("{job}_{task}")
             }
             Some((job, _)) => job.to_owned(),

@@ -72,7 +72,7 @@ fn wrong_options_are_named_in_one_line() {
         ("-m x", "beasn"),
         ("-M 'a@b>c'", "mail addresses"),
         ("-a 1200", "MMDDhhmm"),
-        ("-ar 3", "-ar isn't supported"),
+        ("-dl 01011200", "-dl isn't supported"),
         ("-@ /no/such/file", "can't read"),
         ("-o ''", "isn't empty"),
     ] {
@@ -107,11 +107,11 @@ fn what_cannot_be_honoured_is_refused_by_name_and_line() {
         ("#SBATCH --time = 5", "--time"),
         ("#SBATCH --time=1:2:3:4", "--time=1:2:3:4"),
         ("#SBATCH --mem=4 GB", "\"GB\" isn't an option"),
-        ("#SBATCH --reservation=x", "--reservation"),
+        ("#SBATCH --deadline=noon", "--deadline"),
         ("#SBATCH --dependency=afterburstbuffer:7", "afterburstbuffer"),
         ("#SBATCH --array=1,2,400000", "several arrays"),
         ("#SBATCH -o x%4q", "%q"),
-        ("#SBATCH -C a|b", "--constraint"),
+        ("#SBATCH -C [a|b]", "--constraint"),
         ("#PBS -l nodes=1:ppn=2+2", "nodes=1:ppn=2+2"),
         ("#PBS -l mem=2gw", "mem=2gw"),
         ("#PBS -W depend=beforeok:7", "beforeok"),
@@ -128,13 +128,14 @@ fn nodes_tasks_and_memory_become_slots_and_requests() {
         ("#SBATCH -N1 -n 4 -c2 --mem=2g", "smp 8 None 1 h_vmem=2147483648/host"),
         ("#SBATCH -N 2 --ntasks-per-node=3 --mem-per-cpu 1", "mpi 6 Some(3) 1 h_vmem=1048576"),
         ("#SBATCH -n 8 -c 2 --time=1-2", "mpi 16 None 2 h_rt=93600"),
-        ("#SBATCH -N 3 -n 8 -t 90", "mpi 9 Some(3) 1 h_rt=5400"),
-        ("#SBATCH --gres=gpu:a100:2 --exclus", "gpu=2/host a100=true excl=true"),
-        ("#SBATCH -N 2 -G 4 -L lic:2", "mpi 2 Some(1) 1 gpu=4/host lic=2 gpu=2/host"),
+        ("#SBATCH -N 3 -n 8 -t 90", "mpi 8 None 1 h_rt=5400"),
+        ("#SBATCH --gres=gpu:a100:2 --exclus", "excl=true"),
+        ("#SBATCH -N 2 -G 4 -L lic:2", "mpi 2 Some(1) 1 lic=2"),
         ("#SBATCH -w n[08-09] -x big", "mpi 2 Some(1) 1 hostname=(n08|n09)&!big"),
         ("#PBS -l nodes=2:ppn=4:ssd,mem=8kb,walltime=5:00", "mpi 8 Some(4) 4 ssd=true h_rt=300 h_vmem=1024"),
         ("#PBS -l select=4:ncpus=2:mem=2kb", "mpi 8 None 2 h_vmem=1024"),
-        ("#PBS -l select=2:ncpus=2:ngpus=1 -l place=scatter:excl", "mpi 4 Some(2) 2 gpu=1/host excl=true"),
+        ("#PBS -l select=2:ncpus=2:ngpus=1 -l place=scatter:excl", "mpi 4 Some(2) 2 excl=true gpu=1/host"),
+        ("#PBS -l select=2:ncpus=2:ngpus=1 -l place=pack", "smp 4 None 1 gpu=2/host"),
     ] {
         assert_eq!(gist(line), expected);
     }
@@ -236,6 +237,7 @@ fn a_job_outlives_no_host() {
 fn scripts_wait_for_outcomes_and_only_pbs_cancels_by_default() {
     for (line, list, cancels) in [
         ("#SBATCH -d afterok:7,afternotok:8_2", "afterok:7 afternotok:8_2", false),
+        ("#PBS -W depend=afterany:8[2].server", "afterany:8_2", true),
         ("#SBATCH -d aftercorr:7 --kill-on-invalid-dep=yes", "aftercorr:7", true),
         (
             "#PBS -W depend=afterok:7.server:8[2].server,afternotokarray:9[]",

@@ -90,6 +90,8 @@ pub(super) fn array(value: &str) -> Result<Tasks, String> {
 /// The array of Slurm or PBS: `0-15:4%2`, or a list such as `1,5,9-12`. Returns its tasks and the limit after the `%`.
 pub(super) fn foreign_tasks(value: &str) -> Result<(Tasks, Option<u32>), String> {
     let (list, limit) = value.split_once('%').map_or((value, None), |(list, limit)| (list, Some(limit)));
+    let list = list.strip_prefix('[').and_then(|list| list.strip_suffix(']')).unwrap_or(list);
+    let list = list.strip_suffix(',').unwrap_or(list);
     Ok((task_list(list, 0)?, limit.map(|limit| number("%", limit)).transpose()?))
 }
 

@@ -10,7 +10,7 @@ use std::process::ExitCode;
 
 use files::layout::Layout;
 use plan::JobId;
-use plan::slurm::{CLUSTER, State};
+use plan::slurm::State;
 use queue::accounting;
 use queue::limits::SUBMISSION_MAX;
 
@@ -43,13 +43,20 @@ Resources
   -p, --partition QUEUE,...  (default: the one that sinfo marks with *)
   -A, --account PROJECT
   -t, --time TIME            MINUTES, M:S, H:M:S or D-H[:M[:S]]
-  -N, --nodes N; -n, --ntasks N; --ntasks-per-node N; -c, --cpus-per-task N
+  -q, --qos NAME; --reservation NAME; -M, --clusters NAME
+  -N, --nodes N[-MAX]; -n, --ntasks N; --ntasks-per-node N; -c, --cpus-per-task N; --mincpus N
+  -O, --overcommit           the tasks of a node share the CPUs of one
   --mem SIZE; --mem-per-cpu SIZE; --mem-per-gpu SIZE    in MiB, or with K, M, G or T
+  --tmp SIZE                 the least size of a node's temporary disk
   --gres NAME[:TYPE][:N],...; -L, --licenses NAME[:N],...
-  -G, --gpus N; --gpus-per-node N; --gpus-per-task N; --cpus-per-gpu N; --ntasks-per-gpu N
-  -C, --constraint NAME&...  boolean resources
-  -w, --nodelist HOSTS; -x, --exclude HOSTS
-  --exclusive                share no host
+  -G, --gpus [TYPE:]N; --gpus-per-node [TYPE:]N; --gpus-per-socket [TYPE:]N; --gpus-per-task [TYPE:]N
+  --cpus-per-gpu N; --ntasks-per-gpu N; --gres-flags enforce-binding; --gpu-bind TYPE
+  -B, --extra-node-info SOCKETS[:CORES[:THREADS]]    the least that a node must have; also:
+  --sockets-per-node N; --cores-per-socket N; --threads-per-core N
+  --ntasks-per-socket N; --ntasks-per-core N; --hint [no]multithread|compute_bound|memory_bound
+  -C, --constraint FEATURES  boolean resources, with &, | and parentheses; --prefer FEATURES only prefers them
+  -w, --nodelist HOSTS; -x, --exclude HOSTS; -F, --nodefile FILE    HOSTS with a / is a file
+  --exclusive                share no host, and get all of its GPUs
   -m, --distribution block|cyclic    the order of the ranks in its steps
   --nice[=N]                 lower the priority
 
@@ -80,9 +87,6 @@ const OWN: &[Known] = &[
     ("test-only", None, Takes::Nothing),
     ("ignore-pbs", None, Takes::Nothing),
 ];
-/// The input variables that `srun` and `salloc` lack, and their options.
-const SWITCHES: [(&str, &str); 3] =
-    [("SBATCH_GET_USER_ENV", "get-user-env"), ("SBATCH_REQUEUE", "requeue"), ("SBATCH_WAIT", "wait")];
 const TABLES: &[&[Known]] = &[OPTIONS, OWN];
 
 /// Runs `sbatch` with the arguments behind its name.
@@ -114,12 +118,9 @@ fn sbatch(args: Vec<OsString>) -> Result<(), Failure> {
         }
     };
     [&given, &command_line].into_iter().try_for_each(|source| submit::check_together(source))?;
-    let is_set =
-        |(name, option): (&str, &'static str)| std::env::var_os(name).map(|_| (option, String::new()));
-    given.extend(SWITCHES.into_iter().filter_map(is_set).chain(submit::from_environment("SBATCH")));
+    given.extend(submit::from_environment("SBATCH"));
     given.extend(command_line.iter().cloned());
     let [is_test, is_quiet] = ["test-only", "quiet"].map(|name| last(&given, name).is_some());
-    let names_cluster = last(&given, "clusters").or(last(&given, "cluster")).is_some();
     given.retain(|(name, _)| OWN.iter().all(|(own, ..)| own != name));
 
     let file = path.map(|path| Path::new(&submitter.here).join(path).to_string_lossy().into_owned());
@@ -130,14 +131,14 @@ fn sbatch(args: Vec<OsString>) -> Result<(), Failure> {
         return Ok(writeln!(std::io::stderr(), "sbatch: the job would be accepted")?);
     }
     submit::store(&submitter, &mut spec, &script)?;
-    match (options.terse, names_cluster, spec.id) {
-        (true, false, id) => writeln!(std::io::stdout(), "{id}")?,
-        (true, true, id) => writeln!(std::io::stdout(), "{id};{CLUSTER}")?,
-        _ if is_quiet => {}
-        (false, false, id) => writeln!(std::io::stdout(), "Submitted batch job {id}")?,
-        (false, true, id) => writeln!(std::io::stdout(), "Submitted batch job {id} on cluster {CLUSTER}")?,
-    }
-    warnings::release();
+    let cluster = submitter.settings.cluster_name();
+    warnings::around(options.terse, || match (options.terse, options.clusters.is_some(), spec.id) {
+        (true, false, id) => writeln!(std::io::stdout(), "{id}"),
+        (true, true, id) => writeln!(std::io::stdout(), "{id};{cluster}"),
+        _ if is_quiet => Ok(()),
+        (false, false, id) => writeln!(std::io::stdout(), "Submitted batch job {id}"),
+        (false, true, id) => writeln!(std::io::stdout(), "Submitted batch job {id} on cluster {cluster}"),
+    })?;
     if options.sync == Some(true) { wait_for(&submitter.layout, spec.id) } else { Ok(()) }
 }
 
@@ -175,12 +176,14 @@ fn read_script(path: Option<&String>) -> Result<Vec<u8>, Failure> {
 /// The options in the `#SBATCH` lines before the script's first command.
 fn directives(script: &str, ignores_pbs: bool) -> Result<Vec<Given>, Failure> {
     let (mut given, mut has_begun, mut pbs) = (Vec::new(), false, None);
+    let mut lsf = None;
     for (line, number) in script.lines().zip(1..) {
         let is_directive =
             |rest: &&str| !rest.starts_with(|char: char| char.is_alphanumeric() || char == '_');
         let Some(body) = line.strip_prefix("#SBATCH").filter(is_directive) else {
             has_begun |= line.trim_start().chars().next().is_some_and(|first| first != '#');
             pbs = pbs.or((line.starts_with("#PBS ") && !has_begun && !ignores_pbs).then_some(number));
+            lsf = lsf.or((line.starts_with("#BSUB ") && !has_begun && !ignores_pbs).then_some(number));
             continue;
         };
         if has_begun {
@@ -199,14 +202,21 @@ fn directives(script: &str, ignores_pbs: bool) -> Result<Vec<Given>, Failure> {
         if let Some(word) = rest.first().map(String::as_str).or(last(&options, "wrap").map(|_| "--wrap")) {
             return Err(wrong(format!("Invalid directive found in batch script: {word}")));
         }
+        for name in ["help", "usage", "version"].into_iter().filter(|name| last(&options, name).is_some()) {
+            warn(&format!("line {number} of the script: --{name} has no effect inside a script"));
+        }
         given.extend(options);
     }
-    match pbs.filter(|_| given.is_empty()) {
-        Some(number) => Err(Failure::new(format!(
+    if let Some(number) = pbs.filter(|_| given.is_empty()) {
+        return Err(Failure::new(format!(
             "line {number} of the script: #PBS lines cannot be honoured: submit it with qsub, or add --ignore-pbs"
-        ))),
-        None => Ok(given),
+        )));
     }
+    // Slurm reads these lines too.
+    if let Some(number) = pbs.or(lsf).filter(|_| last(&given, "ignore-pbs").is_none()) {
+        warn(&format!("line {number} of the script is ignored: sbatch reads no #PBS or #BSUB lines"));
+    }
+    Ok(given)
 }
 
 /// Waits for the job's end. The exit code is the largest of its tasks; 1 for a task that has failed without one.

@@ -1,15 +1,23 @@
 //! From Slurm's options to a submission, for `sbatch`, `srun` and `salloc`.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use files::layout::Layout;
 use files::version;
 use plan::NewJob;
-use plan::admission::{self, AskedAs, Subject};
+use plan::admission;
 use plan::config::queues::QueueConfig;
 use plan::config::settings::Settings;
+use plan::planner;
+use plan::request::is_default;
 use plan::slurm::{PATH_MAX, TASK_NUMBER_MAX};
 use queue::submission::{Dialect, Spec};
+
+mod variables;
+mod words;
+
+pub(crate) use variables::from_environment;
 
 use super::USAGE_ERROR;
 use crate::options::getopt::Given;
@@ -17,84 +25,13 @@ use crate::options::slurm::{MEMORY, Refused, for_job};
 use crate::options::{self, Options};
 use crate::submit::Submitter;
 use crate::{Failure, UNABLE, feasible, warn};
-
-/// The input variables without their prefix, and their options.
-const VARIABLES: [(&str, &str); 26] = [
-    ("ACCOUNT", "account"),
-    ("ARRAY_INX", "array"),
-    ("CLUSTERS", "clusters"),
-    ("CONSTRAINT", "constraint"),
-    ("CPUS_PER_GPU", "cpus-per-gpu"),
-    ("ERROR", "error"),
-    ("EXCLUSIVE", "exclusive"),
-    ("EXPORT", "export"),
-    ("GPUS", "gpus"),
-    ("GPUS_PER_NODE", "gpus-per-node"),
-    ("GPUS_PER_TASK", "gpus-per-task"),
-    ("GRES", "gres"),
-    ("INPUT", "input"),
-    ("JOB_NAME", "job-name"),
-    ("MEM_PER_CPU", "mem-per-cpu"),
-    ("MEM_PER_GPU", "mem-per-gpu"),
-    ("MEM_PER_NODE", "mem"),
-    ("NO_REQUEUE", "no-requeue"),
-    ("OPEN_MODE", "open-mode"),
-    ("OUTPUT", "output"),
-    ("PARTITION", "partition"),
-    ("QOS", "qos"),
-    ("RESERVATION", "reservation"),
-    ("SIGNAL", "signal"),
-    ("TIMELIMIT", "time"),
-    ("WCKEY", "wckey"),
-];
-
-/// The options that variables such as `SBATCH_PARTITION` give.
-pub(crate) fn from_environment(prefix: &str) -> Vec<Given> {
-    let given = |(name, option): (&str, &'static str)| {
-        Some((option, std::env::var(format!("{prefix}_{name}")).ok()?))
-    };
-    VARIABLES.into_iter().filter_map(given).collect()
-}
+use words::{BAD_ARRAY, BAD_DEPENDENCY, BAD_GRES, NO_SUCH_NODES, in_slurms_terms, refusal, words_for};
 
 /// Refuses the options of one source that exclude each other. Between sources, the later one wins.
 pub(crate) fn check_together(given: &[Given]) -> Result<(), Failure> {
     match MEMORY.into_iter().filter(|name| given.iter().any(|(option, _)| option == name)).count() {
         0 | 1 => Ok(()),
         _ => Err(Failure::new("--mem, --mem-per-cpu, and --mem-per-gpu are mutually exclusive.")),
-    }
-}
-
-/// Our reason, and then Slurm's words, which clients look for.
-fn refusal(spec: &Spec, reason: &str, words: &str) -> Failure {
-    let act =
-        if spec.request.interactive { "Unable to allocate resources" } else { "Batch job submission failed" };
-    Failure::new(if words.is_empty() {
-        format!("{act}: {reason}")
-    } else {
-        format!("{reason}\n{act}: {words}")
-    })
-}
-
-const BAD_ARRAY: &str = "Invalid job array specification";
-const BAD_DEPENDENCY: &str = "Job dependency problem";
-const NO_SUCH_NODES: &str = "Requested node configuration is not available";
-
-/// Slurm's words for a rejection. Empty if it has none.
-fn words_for(subject: &Subject) -> &'static str {
-    match subject {
-        Subject::Dependency => BAD_DEPENDENCY,
-        Subject::Priority => "Invalid --nice value",
-        Subject::UnknownHost => "Invalid node name specified",
-        Subject::UnknownQueue(_) => "Invalid partition name specified",
-        Subject::ClosedQueue(_) => "User's group not permitted to use this partition",
-        Subject::Project(_) => "Invalid account or account/partition combination specified",
-        Subject::Resource { asked_as, .. } => match asked_as {
-            AskedAs::Feature => "Invalid feature specification",
-            AskedAs::License => "Invalid license specification",
-            AskedAs::Generic => "Invalid generic resource (gres) specification",
-            AskedAs::Plain => "",
-        },
-        Subject::Other(_) => "",
     }
 }
 
@@ -133,12 +70,19 @@ pub(crate) fn prepare(
     let own = for_job(given, &spec.name).map_err(|Refused { option, text }| match option {
         "array" => refusal(&spec, &text, BAD_ARRAY),
         "dependency" => refusal(&spec, &text, BAD_DEPENDENCY),
-        "time" | "begin" | "signal" | "mem" | "mem-per-cpu" | "mem-per-gpu" => {
+        "gres" => refusal(&spec, &text, BAD_GRES),
+        "time" | "begin" | "signal" | "mem" | "mem-per-cpu" | "mem-per-gpu" | "tmp" => {
             Failure { text, code: USAGE_ERROR }
         }
         _ => Failure::new(text),
     })?;
-    version::require(submitter.layout.root(), version::SCHEDULER, "a job of Slurm's commands")?;
+    if let Some(conflict) = own.conflicts.first() {
+        if version::allows(submitter.layout.root(), version::SCHEDULER_5)? {
+            let is_about_gpus = ["gpu", "gres"].iter().any(|word| conflict.contains(word));
+            return Err(refusal(&spec, conflict, if is_about_gpus { BAD_GRES } else { "" }));
+        }
+        warn(&format!("{conflict}; one option has no effect"));
+    }
     let mut options = options::site_defaults(&submitter.layout).map_err(Failure::new)?;
     let default = submitter.settings.queues.get(default_among(&options, &submitter.settings));
     options.queues = default.map(|queue| vec![queue.name.clone()]);
@@ -157,16 +101,33 @@ pub(crate) fn prepare(
     }
     if let Some(job) = &mut options.slurm {
         let words = [&spec.script_file].into_iter().chain(&spec.args).map(String::as_str);
-        job.command = words.collect::<Vec<_>>().join(" ");
-        while job.command.len() > PATH_MAX {
-            job.command.pop();
-        }
+        job.command = shortened(words.collect::<Vec<_>>().join(" "));
+        job.submit_line =
+            submit_line(std::env::args_os().map(|word| word.to_string_lossy().into_owned()), given);
     }
     if let Err(rejection) = submitter.try_complete(&mut spec, &options)? {
-        return Err(refusal(&spec, &rejection.text, words_for(&rejection.subject)));
+        return Err(refusal(&spec, &in_slurms_terms(&rejection.text), words_for(&rejection.subject)));
     }
-    check_feasible(submitter, &spec, narrowed(given))?;
+    check_feasible(submitter, &spec, is_narrowed(given))?;
     Ok((spec, options))
+}
+
+fn shortened(mut line: String) -> String {
+    while line.len() > PATH_MAX {
+        line.pop();
+    }
+    line
+}
+
+/// The command line from the command's name on. Empty for a job of the DRMAA library. All users can read it, so it lacks
+/// the values of `--export`.
+fn submit_line(args: impl Iterator<Item = String>, given: &[Given]) -> String {
+    let args: Vec<String> = args.collect();
+    let is_command =
+        |word: &String| ["sbatch", "srun", "salloc"].iter().any(|name| Path::new(word).ends_with(name));
+    let Some(start) = args.iter().take(2).position(is_command) else { return String::new() };
+    let secrets = given.iter().filter(|(name, value)| *name == "export" && value.contains('='));
+    shortened(secrets.fold(args[start..].join(" "), |line, (_, value)| line.replace(value, "...")))
 }
 
 /// This process's umask; the strictest usual one without `/proc`. The system call would change it under the other threads
@@ -179,40 +140,46 @@ pub(super) fn umask() -> u32 {
     mask.unwrap_or(0o077)
 }
 
-/// The refusal of an option with which Slurm would add hosts for the tasks. Here it fixes the hosts.
-fn narrowed(given: &[Given]) -> Option<&'static str> {
-    let last =
-        |name: &str| given.iter().rfind(|(option, _)| *option == name).filter(|(_, value)| !value.is_empty());
-    last("ntasks")?;
-    match last("nodes") {
-        Some((_, nodes)) => nodes.split_once('-').filter(|(min, max)| min != max).map(|_| {
-            "--nodes=MIN-MAX cannot be honoured: a job gets MIN nodes, which are too few for its tasks"
-        }),
-        None => last("nodelist")
-            .map(|_| "--nodelist cannot be honoured: a job gets no other nodes, and these are too few for its tasks"),
-    }
+/// Whether Slurm would add nodes to those of `--nodelist` for the tasks. Here the list fixes the nodes.
+fn is_narrowed(given: &[Given]) -> bool {
+    let has = |name: &str| {
+        given.iter().rfind(|(option, _)| *option == name).is_some_and(|(_, value)| !value.is_empty())
+    };
+    has("ntasks") && !has("nodes") && (has("nodelist") || has("nodefile"))
 }
 
-/// As Slurm does, refuses resources that no host has, and takes a job that has too many CPUs or too much time. It also
-/// refuses a job that only [`narrowed`] hosts keep from running (`a_job_that_needs_more_hosts_is_refused`).
-fn check_feasible(submitter: &Submitter, spec: &Spec, narrowed: Option<&str>) -> Result<(), Failure> {
+/// As Slurm does, refuses resources that no host has, and takes a job that has too many CPUs, too much time or more than its
+/// QOS allows. It also refuses a job that only its list of nodes keeps from running (`a_job_that_needs_more_hosts_is_refused`).
+fn check_feasible(submitter: &Submitter, spec: &Spec, is_narrowed: bool) -> Result<(), Failure> {
     let obstacles =
         |new: &NewJob| feasible::obstacles(&submitter.layout, &submitter.settings, new, &submitter.me);
     let mut new = submitter.job(spec);
-    let reasons = obstacles(&new)?.join("; ");
+    let reasons = in_slurms_terms(&obstacles(&new)?.join("; "));
     if reasons.is_empty() {
         return Ok(());
     }
     Arc::make_mut(&mut new.request).hard.remove("h_rt");
-    let narrowed = if narrowed.is_some() && obstacles(&new)?.is_empty() { None } else { narrowed };
-    Arc::make_mut(&mut new.request).parallel = None;
-    if !new.request.hard.is_empty() && !obstacles(&new)?.is_empty() {
-        return Err(refusal(spec, &reasons, NO_SUCH_NODES));
+    if planner::qos_limit(&submitter.settings, &new).is_none() && !obstacles(&new)?.is_empty() {
+        // What is left is what one task asks of one node.
+        let request = Arc::make_mut(&mut new.request);
+        let has_total = request.gpus.as_ref().is_some_and(|gpus| gpus.total.is_some_and(|total| total > 1));
+        request.parallel = None;
+        request.hosts = None;
+        request.gpus.iter_mut().for_each(|gpus| gpus.cpus_per_gpu = None);
+        let asks_more = !request.hard.is_empty()
+            || request.gpus.is_some()
+            || request.any_of.is_some()
+            || request.tmp_bytes > 0
+            || !is_default(&request.cores);
+        if has_total || (asks_more && !obstacles(&new)?.is_empty()) {
+            return Err(refusal(spec, &reasons, NO_SUCH_NODES));
+        }
+        if is_narrowed {
+            let reason = "--nodelist cannot be honoured: a job gets no other nodes, and these are too few for its tasks";
+            return Err(refusal(spec, reason, NO_SUCH_NODES));
+        }
     }
-    if let Some(reason) = narrowed {
-        return Err(refusal(spec, reason, NO_SUCH_NODES));
-    }
-    warn(&format!("no host of the cluster can meet the job's request, so it waits: {reasons}"));
+    warn(&format!("no node of the cluster can meet the job's request, so it waits: {reasons}"));
     Ok(())
 }
 
@@ -220,4 +187,21 @@ fn check_feasible(submitter: &Submitter, spec: &Spec, narrowed: Option<&str>) ->
 pub(crate) fn store(submitter: &Submitter, spec: &mut Spec, script: &[u8]) -> Result<(), Failure> {
     let stored = submitter.submit(spec, script);
     stored.map_err(|failure| refusal(spec, failure.text.trim_start_matches(UNABLE), ""))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_submit_line_begins_with_the_command_and_has_no_exported_value() {
+        let given = [("export", "ALL,TOKEN=secret".to_owned())];
+        let line = |args: &str| submit_line(args.split(' ').map(str::to_owned), &given);
+        assert_eq!(
+            line("/usr/bin/sbatch --export=ALL,TOKEN=secret a.sh"),
+            "/usr/bin/sbatch --export=... a.sh"
+        );
+        assert_eq!(line("brickyard srun -n 2 sbatch"), "srun -n 2 sbatch");
+        assert_eq!(line("brickyard drmaa"), "");
+    }
 }

@@ -2,15 +2,20 @@
 //!
 //! Both read them alike, except where [`for_job`] follows Slurm more closely than a job of `qsub` can.
 
+mod cores;
+mod gpus;
 mod shape;
 mod table;
+#[cfg(test)]
+mod tests;
 mod values;
 
 pub(crate) use table::OPTIONS;
-pub(crate) use values::{begin, bytes, mail_occasions, mails_each_task, seconds, time_limit};
+pub(crate) use values::{begin, bytes, host_list, mail_occasions, mails_each_task, seconds, time_limit};
 
 use files::clock::now_ms;
-use plan::slurm::{CLUSTER, QOS, SlurmJob, clean_name};
+use plan::slurm::{SlurmJob, clean_name};
+use plan::steps::binding::{CpuBind, GpuBind};
 use queue::lists::list;
 use queue::submission::{Dialect, Slurm};
 
@@ -22,23 +27,44 @@ use values::TASK_SUFFIX;
 
 /// The options of which a job has at most one.
 pub(crate) const MEMORY: [&str; 3] = ["mem", "mem-per-cpu", "mem-per-gpu"];
-/// The options that cannot change a job's result.
-const WITHOUT_EFFECT: [&str; 15] = [
+/// The options that cannot change a job's result. In a job of Slurm's commands, [`for_job`] gives some an effect.
+const WITHOUT_EFFECT: [&str; 13] = [
+    "acctg-freq",
     "cpu-bind",
     "distribution",
     "get-user-env",
     "gpu-bind",
+    "mem-bind",
+    "oversubscribe",
+    "profile",
+    "quiet",
+    "spread-job",
+    "time-min",
+    "verbose",
+    "wait-all-nodes",
+];
+/// The options that a job keeps as they were written, for its variables, its steps and the listings.
+const KEPT: [&str; 20] = [
+    "cpu-bind",
+    "cpus-per-gpu",
+    "distribution",
+    "gpu-bind",
+    "gpus",
+    "gpus-per-node",
+    "gpus-per-socket",
+    "gpus-per-task",
     "gres-flags",
     "hint",
     "mem-bind",
+    "mem-per-gpu",
+    "mincpus",
     "ntasks-per-core",
-    "oversubscribe",
-    "quiet",
-    "threads-per-core",
-    "time-min",
-    "use-min-nodes",
-    "verbose",
-    "wait-all-nodes",
+    "ntasks-per-gpu",
+    "ntasks-per-socket",
+    "overcommit",
+    "prefer",
+    "tmp",
+    "x11",
 ];
 
 #[derive(Debug, Default)]
@@ -82,7 +108,7 @@ impl Translator for SlurmScript {
             *path = path.replace(TASK_SUFFIX, suffix);
         }
         o.join = Some(o.stderr.is_none() && outside.stderr.is_none());
-        self.complete(o)
+        self.complete(o).map_err(|refused| refused.text)
     }
 }
 
@@ -96,7 +122,9 @@ impl SlurmScript {
             "output" => o.stdout = Some(values::path(&value)?),
             "error" => o.stderr = Some(values::path(&value)?),
             "input" => o.stdin = Some(values::path(&value)?),
-            "open-mode" if value == "append" || value == "truncate" => self.slurm.append = value == "append",
+            "open-mode" if ["append", "truncate", "a", "t"].contains(&value.as_str()) => {
+                self.slurm.append = value.starts_with('a')
+            }
             "chdir" | "workdir" => o.directory = Some(value),
             "export" => self.export(&value, o)?,
             "array" => {
@@ -126,12 +154,12 @@ impl SlurmScript {
             }
             "wait" => o.sync = Some(true),
             "parsable" => o.terse = true,
-            "qos" if value == QOS => {}
-            "qos" => return Err(format!("{}: choose a queue with --partition", wrong())),
-            "clusters" | "cluster" => check_clusters(&value)?,
+            "qos" => o.qos = Some(value),
+            "reservation" => o.reservation = Some(Some(value)),
+            "clusters" | "cluster" => o.clusters = Some(value),
             "priority" => return Err(format!("{}: --nice changes the order of jobs", wrong())),
             _ if WITHOUT_EFFECT.contains(&name) => o.warnings.push(format!("{option} has no effect")),
-            _ => self.shape.set(name, &value, &mut self.slurm, o)?.ok_or_else(wrong)?,
+            _ => self.shape.set(name, &value, o)?.then_some(()).ok_or_else(wrong)?,
         }
         Ok(())
     }
@@ -154,19 +182,33 @@ impl SlurmScript {
             "constraint" => Some(&mut job.features),
             "gres" => Some(&mut job.gres),
             "licenses" => Some(&mut job.licenses),
-            "nodelist" => Some(&mut job.nodelist),
+            "nodelist" | "nodefile" => Some(&mut job.nodelist),
             "exclude" => Some(&mut job.exclude),
             _ => None,
         };
         let is_null = ["input", "output", "error"].contains(&name) && value.eq_ignore_ascii_case("none");
-        let value = if is_null { "/dev/null".to_owned() } else { value };
+        let value = match name {
+            _ if is_null => "/dev/null".to_owned(),
+            "nodefile" => values::node_file(&value),
+            _ => value,
+        };
         shown.into_iter().for_each(|shown| shown.clone_from(&value));
+        if KEPT.contains(&name) {
+            job.options.insert(name.to_owned(), value.clone());
+        }
         match name {
             "job-name" => o.name = Some(clean_name(&value)),
             "input" => o.stdin = Some(value),
             "output" => o.stdout = Some(value),
             "error" => o.stderr = Some(value),
-            "comment" | "wckey" | "quiet" | "verbose" => {}
+            "comment" | "wckey" | "quiet" | "mem-bind" => {}
+            "x11" if value.is_empty() => _ = job.options.insert(name.to_owned(), "all".into()),
+            "x11" => {}
+            "cpu-bind" | "gpu-bind" if is_binding(name, &value) => {}
+            "cpu-bind" | "gpu-bind" => {
+                job.options.remove(name);
+                o.conflicts.push(format!("Invalid --{name} argument: {value}"));
+            }
             "get-user-env" => self.slurm.has_login_environment = true,
             // What follows the order of the nodes is about sockets and cores.
             "distribution" => match value.split([':', ',']).next() {
@@ -174,13 +216,6 @@ impl SlurmScript {
                 Some("cyclic") => self.slurm.is_cyclic = true,
                 _ => return Err(format!("--distribution={value} cannot be honoured")),
             },
-            "nodes" if !values::is_node_range(&value) => {
-                return Err(format!("--nodes={value} is no valid node count"));
-            }
-            "exclusive" if !["", "exclusive", "user", "mcs"].contains(&value.as_str()) => {
-                return Err(format!("--exclusive={value} cannot be honoured"));
-            }
-            "gpus" | "gpus-per-node" | "gpus-per-task" if value == "0" => {}
             "mail-type" => {
                 job.mails_each_task = mails_each_task(&value);
                 self.set(name, value, o)?;
@@ -213,8 +248,32 @@ impl SlurmScript {
         Ok(())
     }
 
+    /// Adds what the listings show of a complete job.
+    fn describe(&self, job: &mut SlurmJob, o: &Options) {
+        job.nodes = self.shape.counts.nodes.map(|range| range.min);
+        job.tasks = self.slurm.tasks;
+        job.tasks_per_node = self.slurm.tasks_per_node;
+        job.cpus_per_task = self.slurm.cpus_per_task;
+        if job.nodelist.contains('/') {
+            job.nodelist = files::host_list::compress(&self.shape.hosts);
+        }
+        if job.exclude.contains('/') {
+            job.exclude = files::host_list::compress(&self.shape.excluded);
+        }
+        job.options.retain(|name, _| name != "hint" || self.shape.cores.has_hint());
+        let Some(cores) = &o.cores else { return };
+        let of_nodes = [
+            ("sockets-per-node", cores.sockets_per_host),
+            ("cores-per-socket", cores.cores_per_socket),
+            ("threads-per-core", cores.threads_per_core),
+        ];
+        job.options.extend(
+            of_nodes.into_iter().filter_map(|(name, count)| Some((name.to_owned(), count?.to_string()))),
+        );
+    }
+
     /// Adds what depends on several options.
-    fn complete(&mut self, o: &mut Options) -> Result<(), String> {
+    fn complete(&mut self, o: &mut Options) -> Result<(), Refused> {
         self.shape.finish(&mut self.slurm, o)?;
         o.conditions.iter_mut().for_each(|conditions| conditions.cancels = self.cancels);
         o.directory.get_or_insert_with(|| ".".into());
@@ -229,11 +288,13 @@ pub(crate) fn priority(nice: &str) -> Result<i32, String> {
     Ok(number::<i32>("--nice", nice)?.saturating_neg().clamp(-1023, 1024))
 }
 
-/// Refuses a `--clusters` that does not mean this one.
-pub(crate) fn check_clusters(value: &str) -> Result<(), String> {
-    match list(value).iter().any(|name| name == CLUSTER || name.eq_ignore_ascii_case("all")) {
-        true => Ok(()),
-        false => Err(format!("--clusters={value} cannot be honoured: the only cluster is {CLUSTER}")),
+/// Whether the steps can read a value of `--cpu-bind` or `--gpu-bind`.
+fn is_binding(name: &str, value: &str) -> bool {
+    let words = value.split(',').filter(|word| !["v", "verbose", "q", "quiet"].contains(word));
+    match words.collect::<Vec<_>>().join(",") {
+        kind if kind.is_empty() => true,
+        kind if name == "cpu-bind" => CpuBind::parse(&kind).is_some(),
+        kind => GpuBind::parse(&kind).is_some(),
     }
 }
 
@@ -261,113 +322,10 @@ pub(crate) fn for_job(given: &[Given], name: &str) -> Result<Options, Refused> {
             .set_for_job(option, value.clone(), &mut job, &mut o)
             .map_err(|text| Refused { option, text })?;
     }
-    if let (Some(nodes), Some(tasks)) = (script.shape.nodes, script.slurm.tasks)
-        && tasks < nodes
-    {
-        o.warnings.push(format!("can't run {tasks} processes on {nodes} nodes, setting nnodes to {tasks}"));
-        script.shape.nodes = Some(tasks);
-    }
-    if let (Some(nodes), Some(tasks), Some(each)) =
-        (script.shape.nodes, script.slurm.tasks, script.slurm.tasks_per_node)
-        && tasks > nodes.saturating_mul(each)
-    {
-        let text =
-            format!("--ntasks={tasks} cannot be honoured on {nodes} nodes with --ntasks-per-node={each}");
-        return Err(Refused { option: "", text });
-    }
-    script.complete(&mut o).map_err(|text| Refused { option: "", text })?;
-    let Slurm { tasks, tasks_per_node, cpus_per_task, .. } = script.slurm;
-    o.slurm =
-        Some(Box::new(SlurmJob { nodes: script.shape.nodes, tasks, tasks_per_node, cpus_per_task, ..job }));
+    script.complete(&mut o)?;
+    script.describe(&mut job, &o);
+    o.slurm = Some(Box::new(job));
     o.join = Some(o.stderr.is_none());
     o.rerun.get_or_insert(true);
     Ok(o)
-}
-
-#[cfg(test)]
-#[allow(clippy::unwrap_used)]
-mod tests {
-    use super::*;
-    use crate::options::text;
-
-    fn job(line: &str) -> Result<Options, Refused> {
-        for_job(&getopt::parse(&[OPTIONS], text::split(line).unwrap(), true).unwrap().0, "default")
-    }
-
-    /// The slots and the requests. `/host` marks what counts for each host.
-    fn gist(line: &str) -> String {
-        let o = job(line).unwrap();
-        let asked = |asked: &ResourceRequest| {
-            format!("{}={}{}", asked.name, asked.value, if asked.per_host { "/host" } else { "" })
-        };
-        let slots = o.parallel.iter().map(|pe| format!("{} {}", pe.name, pe.range()));
-        slots.chain(o.hard.iter().map(asked)).collect::<Vec<_>>().join(" ")
-    }
-
-    #[test]
-    fn the_last_option_of_a_name_wins_whole() {
-        assert_eq!(
-            gist("--gres=a:1 --gres=b:2 --mem=1 --mem-per-cpu=2 -t 9 -t 0:30"),
-            "b=2/host h_vmem=2097152 h_rt=60"
-        );
-        let o = job("-d afterok:1 --dependency= -J 'a/b' -o '%x:$HOME'").unwrap();
-        assert_eq!(
-            (o.conditions, o.name.as_deref(), o.stdout.as_deref()),
-            (None, Some("a_b"), Some("%x:$HOME"))
-        );
-        assert_eq!(o.slurm.unwrap().name, "a/b");
-    }
-
-    #[test]
-    fn cpus_memory_and_tasks_follow_from_gpus() {
-        for (line, expected) in [
-            ("-N2 --ntasks-per-node=2 --gpus-per-task=2", "mpi 4 gpu=2/host gpu=4/host"),
-            ("--gres=gpu:2 --cpus-per-gpu=3 --mem-per-gpu=1K", "smp 6 gpu=2/host h_vmem=2048/host"),
-            ("--gpus=2 --ntasks-per-gpu=2", "smp 4 gpu=2/host gpu=2/host"),
-            ("-n4 --ntasks-per-gpu=2", "smp 4 gpu=2/host"),
-            ("-N3 -n1", ""),
-            ("--gpus-per-node=0", ""),
-        ] {
-            assert_eq!(gist(line), expected);
-        }
-        assert!(job("--cpus-per-gpu=2").unwrap_err().text.contains("--gpus"));
-    }
-
-    #[test]
-    fn an_option_that_cannot_be_honoured_is_refused_by_name() {
-        for line in [
-            "--reservation=r",
-            "--qos=high",
-            "--clusters=other",
-            "--priority=5",
-            "--overcommit",
-            "--tmp=1",
-            "--distribution=plane=2",
-        ] {
-            assert!(job(line).unwrap_err().text.starts_with(&format!("{line} cannot be honoured")), "{line}");
-        }
-        for line in ["--nodes=2-1", "--nodes=1-x", "--exclusive=all", "--ntasks=4 -N2 --ntasks-per-node=1"] {
-            assert!(job(line).unwrap_err().text.starts_with(line.split(' ').next().unwrap()), "{line}");
-        }
-        assert!(job("--qos=normal -M all").unwrap().warnings.is_empty());
-        for list in ["n[1-65]", "n[1-99999999999]"] {
-            assert_eq!(job(&format!("-x {list}")).unwrap_err().option, "exclude");
-        }
-    }
-
-    #[test]
-    fn dependencies_have_slurms_forms() {
-        let read = |value: &str| {
-            let conditions = dependency::parse(value)?;
-            Ok::<_, String>(conditions.list.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "))
-        };
-        assert_eq!(
-            read("afterok:1:2_3,7,aftercorr:4_*").unwrap(),
-            "afterok:1 afterok:2_3 afterany:7 aftercorr:4"
-        );
-        assert_eq!(read("afternotok:100001200003?singleton").unwrap(), "afternotok:12_3");
-        for bad in ["afterok", "afterok:", "afterok:x", "after:1+5", "sometime:1", "1,2?3"] {
-            assert!(read(bad).is_err(), "{bad}");
-        }
-    }
 }

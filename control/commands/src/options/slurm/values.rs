@@ -1,11 +1,16 @@
 //! Slurm's forms of times, sizes, file names and other values.
 
-use plan::config::ENTRIES_MAX;
+use std::path::Path;
+
 use plan::config::queues::signal_number;
 use plan::config::resources::{scaled, whole};
+use plan::config::{ENTRIES_MAX, SLOTS_MAX};
+use plan::request::HostCount;
 use queue::lists::list;
 use queue::local_time;
 use queue::variables::WIDTH_MAX;
+
+use crate::options::values::count;
 
 /// Follows the number of `%j` until it is known whether the job is an array.
 pub(super) const TASK_SUFFIX: &str = "${SLURM_TASK_SUFFIX}";
@@ -42,10 +47,12 @@ pub(crate) fn bytes(value: &str) -> Option<u64> {
     scaled(number, 1 << shift)
 }
 
-/// Whether it is `COUNT` or `MIN-MAX`.
-pub(super) fn is_node_range(value: &str) -> bool {
+/// `COUNT` or `MIN-MAX`.
+pub(super) fn node_range(value: &str) -> Result<HostCount, String> {
     let (min, max) = value.split_once('-').unwrap_or((value, value));
-    whole(min).zip(whole(max)).is_some_and(|(min, max)| min <= max)
+    let range = whole(min).zip(whole(max)).filter(|(min, max)| min <= max);
+    let (_, max) = range.ok_or_else(|| format!("--nodes={value} is no valid node count"))?;
+    Ok(HostCount { min: count("--nodes", min)?, max: max.min(SLOTS_MAX.into()) as u32 })
 }
 
 /// Turns the `%` patterns of a file name into the placeholders of `qsub`.
@@ -80,6 +87,12 @@ pub(super) fn path(value: &str) -> Result<String, String> {
 
 /// The letters of `-m` for `--mail-type`.
 pub(crate) fn mail_occasions(value: &str, warnings: &mut Vec<String>) -> Result<String, String> {
+    let kinds = list(&value.to_ascii_uppercase());
+    if kinds.iter().any(|kind| kind == "TIME_LIMIT")
+        && !kinds.iter().any(|kind| ["FAIL", "END", "ALL"].contains(&kind.as_str()))
+    {
+        warnings.push("--mail-type=TIME_LIMIT also sends mail about other failures".into());
+    }
     let letters = |kind: &String| match kind.as_str() {
         "NONE" | "ARRAY_TASKS" => Ok(""),
         "BEGIN" => Ok("b"),
@@ -93,7 +106,7 @@ pub(crate) fn mail_occasions(value: &str, warnings: &mut Vec<String>) -> Result<
         }
         _ => Err(format!("--mail-type={kind} is unknown")),
     };
-    list(&value.to_ascii_uppercase()).iter().map(letters).collect()
+    kinds.iter().map(letters).collect()
 }
 
 /// Whether `--mail-type` asks for mail about each task of an array.
@@ -135,11 +148,27 @@ pub(crate) fn time_limit(value: &str) -> Option<u64> {
     seconds(value)?.checked_next_multiple_of(60)
 }
 
-/// Expands `node[01-03,07],gpu1`.
-pub(super) fn host_list(option: &str, value: &str) -> Result<Vec<String>, String> {
-    match files::host_list::expand(value) {
-        Ok(hosts) if hosts.len() <= ENTRIES_MAX => Ok(hosts),
-        Ok(_) => Err(format!("{option} may name {ENTRIES_MAX} hosts")),
-        Err(error) => Err(format!("{option}: {error}")),
+/// Expands `node[01-03,07],gpu1`, and drops repetitions. A value with a `/` names a file of such lists.
+pub(crate) fn host_list(option: &str, value: &str) -> Result<Vec<String>, String> {
+    let wrong = |error: files::Error| format!("{option}: {error}");
+    let hosts = if value.contains('/') {
+        let text = files::text_file::read(Path::new(value)).map_err(wrong)?;
+        let lists =
+            text.lines().flat_map(|line| line.split('#').next().unwrap_or_default().split_whitespace());
+        // A file for MPI has `HOST*TASKS`, or a line for each task.
+        files::host_list::expand_all(lists.map(|list| list.split('*').next().unwrap_or(list)))
+            .map_err(wrong)?
+    } else {
+        files::host_list::expand_all([value]).map_err(wrong)?
+    };
+    match hosts.len() {
+        0 if value.contains('/') && option != "--exclude" => Err(format!("{option}: {value} names no host")),
+        0..=ENTRIES_MAX => Ok(hosts),
+        _ => Err(format!("{option} may name {ENTRIES_MAX} hosts")),
     }
+}
+
+/// The value of `--nodelist` that means the same as one of `--nodefile`.
+pub(super) fn node_file(path: &str) -> String {
+    if path.contains('/') { path.to_owned() } else { format!("./{path}") }
 }
