@@ -11,7 +11,7 @@ use plan::config::queues::QueueConfig;
 use plan::config::settings::Settings;
 use plan::planner;
 use plan::request::is_default;
-use plan::slurm::{PATH_MAX, TASK_NUMBER_MAX};
+use plan::slurm::{PATH_MAX, SlurmJob, TASK_NUMBER_MAX};
 use queue::submission::{Dialect, Spec};
 
 mod variables;
@@ -107,6 +107,12 @@ pub(crate) fn prepare(
     }
     if let Err(rejection) = submitter.try_complete(&mut spec, &options)? {
         return Err(refusal(&spec, &in_slurms_terms(&rejection.text), words_for(&rejection.subject)));
+    }
+    let has = |job: Option<&SlurmJob>, name: &str| job.is_some_and(|job| job.options.contains_key(name));
+    for name in ["cpu-bind", "gpu-bind", "mem-bind"] {
+        if has(options.slurm.as_deref(), name) && !has(spec.slurm.as_deref(), name) {
+            warn(&format!("--{name} has no effect on the job's steps until the upgrade is finalized"));
+        }
     }
     check_feasible(submitter, &spec, is_narrowed(given))?;
     Ok((spec, options))
