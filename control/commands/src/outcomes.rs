@@ -6,7 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use plan::admission::{Rejection, Subject};
-use plan::dependency::Outcome;
+use plan::dependency::{Dependency, Outcome};
+use plan::slurm::TASK_NUMBERS;
 use plan::{JobId, NewJob};
 use queue::view::View;
 use queue::{accounting, claims};
@@ -30,6 +31,24 @@ pub(crate) fn of_jobs(view: &View, jobs: &BTreeSet<JobId>) -> Result<BTreeMap<Jo
     Ok(outcomes)
 }
 
+/// Replaces the own number of an array's task by its job and task.
+fn resolve_task_numbers(view: &View, list: &mut [Dependency]) -> Result<(), Failure> {
+    let is_number =
+        |dependency: &Dependency| dependency.task.is_none() && TASK_NUMBERS.contains(&dependency.job.0);
+    let numbers: BTreeSet<u64> = list.iter().filter(|one| is_number(one)).map(|one| one.job.0).collect();
+    if numbers.is_empty() {
+        return Ok(());
+    }
+    let found = accounting::find_tasks(&view.layout, &view.queue, &view.lines, numbers, 0)?;
+    for dependency in list.iter_mut().filter(|one| is_number(one)) {
+        if let Some((job, task)) = found.get(&dependency.job.0) {
+            dependency.job = *job;
+            dependency.task = Some(*task);
+        }
+    }
+    Ok(())
+}
+
 /// Notes the outcomes in a job's dependencies. It rejects a dependency on an outcome that nobody will ever know.
 pub(crate) fn note(view: &View, new: &mut NewJob) -> Result<Result<(), Rejection>, Failure> {
     let reject = |text: String| Ok(Err(Rejection { text, subject: Subject::Dependency }));
@@ -37,6 +56,7 @@ pub(crate) fn note(view: &View, new: &mut NewJob) -> Result<Result<(), Rejection
         return reject(fault);
     }
     let list = &mut new.waits.conditions.list;
+    resolve_task_numbers(view, list)?;
     let wanted =
         list.iter().filter(|dependency| dependency.kind.needs_outcome()).map(|dependency| dependency.job);
     let outcomes = of_jobs(view, &wanted.collect())?;
