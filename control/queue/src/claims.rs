@@ -11,8 +11,8 @@
 //!
 //! A user can remove their own claim. So the master closes a number in `jobs/closed/` before it uses it, and only then
 //! reads the claim. A submitter looks there after creating its claim, so at least one of the two sees the other. The
-//! message `closed/ranges` closes all numbers of a round at once, and repeats `first-id`. A
-//! number that does not fit into it is closed by an empty directory.
+//! message `closed/ranges` closes all numbers of a round at once, and repeats `first-id`. A number that does not fit into it
+//! is closed by an empty directory.
 //!
 //! A hostile user can fill the disk, and can claim numbers. Other submitters skip those in logarithmic time, and the
 //! claims expire. That user cannot take another user's number, move the counter back, make it jump (a number must be

@@ -224,7 +224,8 @@ impl Process<'_> {
             if virtualization != agent.virtualization.as_ref() {
                 (agent.virtualization, next_beat) = (virtualization.cloned(), Instant::now());
             }
-            if self.finder.update(&mut agent.hardware, !agent.runs.is_empty()) {
+            let has_runs = agent.runs.values().any(|run| run.exit.is_none());
+            if self.finder.update(&mut agent.hardware, has_runs) {
                 next_beat = Instant::now();
             }
             if Instant::now() >= next_beat {
