@@ -1,13 +1,17 @@
 //! The log of a run's steps: one line of JSON for each start, report and end. Its writer holds the table's lock.
 
 use std::collections::BTreeMap;
+use std::fs::Permissions;
 use std::io::Read;
+use std::os::unix::fs::{FileExt, PermissionsExt};
 
+use files::disk::Disk;
 use files::user_dir::UserDir;
-use files::{At, Result};
+use files::{At, Error, Result};
 use nix::libc::SIGKILL;
 use plan::RunKey;
 use plan::slurm::State;
+use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
 use super::{StepEnd, StepInfo, StepUsage};
@@ -87,4 +91,48 @@ pub(super) fn read(dir: &UserDir, run: RunKey) -> Result<History> {
     let lines = bytes.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
     lines.filter_map(|line| serde_json::from_slice(line).ok()).for_each(|line| history.apply(line));
     Ok(history)
+}
+
+fn encode(line: &Line) -> Result<Vec<u8>> {
+    // The line end comes first, so that the rest of an unfinished line spoils no other.
+    let json = serde_json::to_vec(line).map_err(|error| Error::Config(error.to_string()))?;
+    Ok([b"\n", &json[..]].concat())
+}
+
+/// Appends to a file that all users may read, and returns its new size.
+fn append_to(dir: &UserDir, name: &str, flags: OFlags, bytes: &[u8]) -> Result<u64> {
+    let file = dir.file_with(name, OFlags::WRONLY | OFlags::CREATE | flags)?;
+    let append = || -> std::io::Result<u64> {
+        let size = file.metadata()?.len();
+        if size == 0 {
+            file.set_permissions(Permissions::from_mode(0o644))?;
+        }
+        file.write_all_at(bytes, size)?;
+        nix::unistd::close(file)?;
+        Ok(size + bytes.len() as u64)
+    };
+    append().at("write", &dir.path().join(name))
+}
+
+/// Returns the log's new size.
+pub(super) fn append(dir: &UserDir, run: RunKey, lines: &[Line]) -> Result<u64> {
+    let lines = lines.iter().map(encode).collect::<Result<Vec<_>>>()?;
+    append_to(dir, &run.to_string(), OFlags::empty(), &lines.concat())
+}
+
+/// Rewrites the log with one line for each step, and returns its new size. The oldest ended steps beyond `kept_bytes` go.
+pub(super) fn compact(dir: &UserDir, run: RunKey, kept_bytes: u64) -> Result<u64> {
+    let mut lines = Vec::new();
+    let mut size = 0;
+    for known in read(dir, run)?.0.into_values().rev() {
+        let is_running = known.info.end.is_none();
+        let line = encode(&Line::Step(known))?;
+        size += line.len() as u64;
+        lines.extend((is_running || size <= kept_bytes).then_some(line));
+    }
+    lines.reverse();
+    let new = format!("{run}{NEW_SUFFIX}");
+    let size = append_to(dir, &new, OFlags::TRUNC, &lines.concat())?;
+    Disk::default().rename(&dir.path().join(new), &dir.path().join(run.to_string()))?;
+    Ok(size)
 }

@@ -9,7 +9,9 @@
 //!    skips what it cannot parse (`a_hostile_log_is_harmless`).
 //! 2. No other user can open the table, so none can delay a step.
 
+pub mod host;
 mod log;
+mod record;
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
@@ -27,6 +29,7 @@ use plan::{JobId, RunKey, TaskId};
 use serde::{Deserialize, Serialize};
 
 use crate::paths::QueuePaths;
+pub use record::{Admitted, Record};
 
 /// How long the log of a run is kept after its last step.
 const KEEP_LOG_MS: i64 = 30 * 86_400_000;
