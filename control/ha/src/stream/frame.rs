@@ -5,7 +5,10 @@
 //! ```
 //!
 //! The content is data for the kinds 1 to 3, and a [`Frame`] in JSON for the kind 0. The kind 4 has a task's rank (u32), and
-//! then another kind with its content.
+//! then another kind with its content. The kind 5 has the number of an X connection (u32), and then data.
+//!
+//! Release 0.3.0 ignores an unknown field, and fails at an unknown frame. So a server sends the later frames only if a field of
+//! [`Step`] asks for them, and a client sends them only in reply.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -45,10 +48,25 @@ pub struct Step {
     pub umask: u32,
     /// Output files keep their content.
     pub appends: bool,
-    /// Each task gets this many of the host's GPUs. `None` gives all to each.
+    /// Each task gets this many of the host's GPUs. It serves the jobs and clients of release 0.3.0.
     pub gpus_per_task: Option<u32>,
     /// The tasks on this host.
     pub tasks: Vec<Task>,
+    /// The step's CPUs and GPUs. The caller of [`run`](super::tasks::run) turns them into those of each task.
+    #[serde(default)]
+    pub placement: Option<String>,
+    /// The most memory of all tasks on this host; 0 means no limit.
+    #[serde(default)]
+    pub memory_bytes: u64,
+    /// The client wants [`Frame::Usage`].
+    #[serde(default)]
+    pub reports_usage: bool,
+    /// What MPI programs are told.
+    #[serde(default)]
+    pub mpi: Option<Box<pmi::Plan>>,
+    /// The tasks get a display that leads to the client's.
+    #[serde(default)]
+    pub forwards_x11: bool,
 }
 
 /// One copy of a step's command.
@@ -60,6 +78,34 @@ pub struct Task {
     pub variables: BTreeMap<String, String>,
     /// The files of its standard input, output and error. `None` connects one to the client.
     pub files: [Option<String>; 3],
+    /// The host's CPUs to which it is bound. Empty means no binding.
+    #[serde(skip)]
+    pub cpus: Vec<u32>,
+    /// Lines for the client's standard error.
+    #[serde(skip)]
+    pub notice: String,
+}
+
+/// What the tasks on one host have used so far.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Usage {
+    /// CPU time in user mode.
+    pub user_ms: u64,
+    /// CPU time in the kernel.
+    pub system_ms: u64,
+    /// The peak memory of the largest task.
+    pub max_rss_bytes: u64,
+    /// The rank of that task.
+    pub max_rss_task: u32,
+    /// The sum of the peak memory of each task.
+    pub total_rss_bytes: u64,
+    /// The bytes that they have read.
+    pub read_bytes: u64,
+    /// The bytes that they have written.
+    pub written_bytes: u64,
+    /// They have reached a memory limit.
+    pub is_out_of_memory: bool,
 }
 
 /// One message of a stream.
@@ -92,6 +138,14 @@ pub enum Frame {
     InputTaken,
     /// The variables of a job that only holds an allocation. The client ends that job with [`Frame::Exit`].
     Granted(BTreeMap<String, String>),
+    /// The usage of a step's tasks. The last one comes before the end of the last task.
+    Usage(Usage),
+    /// A message between the host's server for MPI programs and the client.
+    Mpi(pmi::Message),
+    /// A task has made the X connection of this number. The bytes are its byte order and its protocol version.
+    X11Open(u32, [u8; 6]),
+    /// Bytes of the X connection of this number. No bytes are its end.
+    X11(u32, Vec<u8>),
 }
 
 impl Frame {
@@ -102,6 +156,7 @@ impl Frame {
             Frame::Output(data) => [&[2], &data[..]].concat(),
             Frame::Errors(data) => [&[3], &data[..]].concat(),
             Frame::Of(rank, frame) => [&[4], &rank.to_le_bytes()[..], &frame.body()?[..]].concat(),
+            Frame::X11(number, data) => [&[5], &number.to_le_bytes()[..], &data[..]].concat(),
             other => [vec![0], serde_json::to_vec(other)?].concat(),
         })
     }
@@ -114,6 +169,7 @@ impl Frame {
             (4, Some((rank, [kind @ 0..=3, content @ ..]))) => {
                 Frame::Of(u32::from_le_bytes(*rank), Box::new(Frame::from_body(*kind, content)?))
             }
+            (5, Some((number, data))) => Frame::X11(u32::from_le_bytes(*number), data.to_vec()),
             _ => serde_json::from_slice(content)?,
         })
     }
@@ -163,6 +219,12 @@ mod tests {
                 [None, None]
             );
         }
+    }
+
+    #[test]
+    fn the_step_of_an_older_client_asks_for_no_later_frame() {
+        let text = r#"{"variables":{},"umask":0,"appends":false,"gpus_per_task":null,"tasks":[]}"#;
+        assert_eq!(serde_json::from_str::<Step>(text).unwrap(), Step::default());
     }
 
     #[test]

@@ -19,6 +19,7 @@ pub mod relay;
 pub mod tasks;
 pub mod terminal;
 mod tie;
+pub mod x11;
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -27,8 +28,10 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-pub use frame::{Frame, Start, Step, Task};
+pub use frame::{Frame, Start, Step, Task, Usage};
+
 pub use process::{raise_file_limit, read_burst};
+pub use tasks::CGROUPS_VARIABLE;
 
 use files::disk::{self, Disk};
 use files::layout::exists;

@@ -2,17 +2,18 @@
 
 use std::fs::File;
 use std::io::{self, Read};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use files::{At, Result};
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::Mode;
 use rustix::process::{Pid, PidfdFlags, Resource, Rlimit, Signal};
+use rustix::thread::CpuSet;
 
 use super::terminal::{self, Size};
 use super::{CHUNK_BYTES, Frame};
@@ -44,6 +45,9 @@ pub(super) struct Setup {
     pub umask: Option<u32>,
     /// It is killed when the thread that starts it ends.
     pub is_tied: bool,
+    /// The files by which it joins cgroups.
+    pub cgroups: Arc<[File]>,
+    pub cpus: Option<CpuSet>,
 }
 
 /// Lets this process open as many files as it may, because each task and each stream takes several. The commands that it
@@ -57,13 +61,28 @@ pub fn raise_file_limit() {
     }
 }
 
+/// Writes to standard error without its lock, which another thread may have held at the fork.
+#[allow(unsafe_code)]
+fn warn_in_child(line: &[u8]) {
+    // SAFETY: the descriptor is the command's standard error, which is open until the command is executed.
+    let _closed_is_fine = rustix::io::write(unsafe { BorrowedFd::borrow_raw(2) }, line);
+}
+
 #[allow(unsafe_code)]
 pub(super) fn spawn(mut command: Command, setup: Setup) -> io::Result<Process> {
-    let (Setup { terminal, files, umask, is_tied }, file_limit) = (setup, FILE_LIMIT.get().copied());
+    let Setup { terminal, files, umask, is_tied, cgroups, cpus } = setup;
+    let file_limit = FILE_LIMIT.get().copied();
     // SAFETY: the closure makes only system calls and allocates nothing, so it may run between fork and exec.
     unsafe {
         command.pre_exec(move || {
             inherited::reset_signals()?;
+            // The job's own limits hold in both cases, so the task can run.
+            if cgroups.iter().any(|members| rustix::io::write(members, b"0").is_err()) {
+                warn_in_child(b"warning: a task can't join the cgroup of its step\n");
+            }
+            if cpus.as_ref().is_some_and(|cpus| rustix::thread::sched_setaffinity(None, cpus).is_err()) {
+                warn_in_child(b"warning: a task can't be bound to its CPUs\n");
+            }
             if let Some(mask) = umask {
                 rustix::process::umask(Mode::from_raw_mode(mask));
             }
@@ -143,8 +162,18 @@ pub(super) fn pass_output(
 /// Reads what is there now, because each frame costs round trips. 0 is the end; a terminal reports that as an error.
 pub fn read_burst(file: &mut File, buffer: &mut [u8]) -> usize {
     let mut length = 0;
-    while let Ok(more @ 1..) = file.read(&mut buffer[length..]) {
-        length += more;
+    loop {
+        match file.read(&mut buffer[length..]) {
+            Ok(more @ 1..) => length += more,
+            // Another process may have made a shared terminal or pipe non-blocking.
+            Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {
+                if length == 0 {
+                    let _read_again = rustix::event::poll(&mut [PollFd::new(&*file, PollFlags::IN)], None);
+                    continue;
+                }
+            }
+            _ => break,
+        }
         if length == buffer.len() || !rustix::io::ioctl_fionread(&*file).is_ok_and(|waiting| waiting > 0) {
             break;
         }

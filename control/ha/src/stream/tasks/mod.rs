@@ -3,112 +3,176 @@
 //!
 //! 1. Each task's last frame is its end, also if it could not start (`each_task_has_its_variables_its_files_and_one_end`).
 //! 2. A signal does not wait for input or output (`a_signal_overtakes_input_that_a_task_does_not_read`).
-//! 3. The tasks' process groups are killed when the last task has ended, and when the client is gone
-//!    (`nothing_outlives_the_step`). If this process is killed, a `Tie` kills them.
+//! 3. The tasks' process groups and the step's cgroup are killed when the last task has ended, and when the client is gone
+//!    (`nothing_outlives_the_step`). If this process is killed, a `Tie` kills the groups, and the shepherd the cgroup.
 
-use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
-use std::process::Command;
-use std::sync::Arc;
+pub mod cgroup;
+mod input;
+mod launch;
+mod meter;
+
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::mpsc::{self, Receiver, SyncSender};
+use std::sync::mpsc::SyncSender;
 
 use files::Error;
-use rustix::process::{Pid, Signal, WaitId, WaitIdOptions};
+use rustix::process::{Pid, Signal};
 
-use super::process::{self, END_OF_INPUT, Output, Process, Setup, signal};
-use super::tie::Tie;
-use super::{Frame, Start, Step, Task};
+pub use cgroup::CGROUPS_VARIABLE;
+pub use input::INPUT_WINDOW;
+pub use launch::open_output;
 
-/// Lists the GPUs that a process may use.
-const GPUS: &str = "CUDA_VISIBLE_DEVICES";
-/// The working directory on a host that lacks the client's, as in Slurm.
-const FALLBACK_DIRECTORY: &str = "/tmp";
+use super::process::{self, Output, signal};
+use super::x11::Display;
+use super::{Frame, Start, Step};
+use cgroup::Cgroup;
+use input::Feeder;
+use launch::{Fault, Launched};
+use meter::Meter;
 
-/// A piece of input. It is acknowledged when the last task has got it.
-struct Input {
-    data: Vec<u8>,
-    reports: SyncSender<Frame>,
+/// What the tasks of a step share on a host.
+#[derive(Default)]
+struct Services {
+    cgroup: Option<Cgroup>,
+    mpi: Option<pmi::Server>,
+    display: Option<Display>,
 }
 
-impl Drop for Input {
-    fn drop(&mut self) {
-        let _client_is_gone = self.reports.send(Frame::InputTaken);
+impl Services {
+    fn start(
+        start: &Start,
+        step: &Step,
+        tmpdir: &Path,
+        reports: &SyncSender<Frame>,
+    ) -> Result<Services, Fault> {
+        let serve = |plan: &pmi::Plan| {
+            let reports = reports.clone();
+            pmi::Server::start(plan.clone(), tmpdir, move |message| _ = reports.send(Frame::Mpi(message)))
+        };
+        let mpi = step.mpi.as_deref().map(serve).transpose();
+        let display = step.forwards_x11.then(|| Display::open(tmpdir, reports.clone())).transpose();
+        let number = step.variables.get("SLURM_STEP_ID").and_then(|number| number.parse().ok()).unwrap_or(0);
+        // A container can hide the cgroups. The meter enforces the limit then.
+        let make = |parents: &String| {
+            let made =
+                Cgroup::make(&Vec::from_iter(std::env::split_paths(parents)), number, step.memory_bytes);
+            made.inspect_err(|error| tracing::debug!(%error, "the step has no cgroup")).ok()
+        };
+        Ok(Services {
+            mpi: mpi.map_err(|error| Fault::new(format!("can't serve MPI programs: {error}")))?,
+            display: display.map_err(|error| Fault::new(format!("can't forward X11: {error}")))?,
+            cgroup: start.environment.get(CGROUPS_VARIABLE).and_then(make),
+        })
     }
 }
 
-/// A task's standard input, output and error.
-type Opened = Result<[Option<File>; 3], Fault>;
-
-/// Why a task has not started.
-struct Fault {
-    text: String,
-    code: i32,
-}
-
-impl Fault {
-    fn new(text: String) -> Fault {
-        Fault { text, code: 1 }
-    }
-
-    fn frames(self) -> [Frame; 2] {
-        [Frame::Errors(format!("srun: error: {}\n", self.text).into_bytes()), Frame::Exit(self.code)]
-    }
+/// A task whose output is to be passed on.
+struct Running {
+    rank: u32,
+    pid: Pid,
+    outputs: Vec<Output>,
 }
 
 /// Starts the tasks, carries out the client's `orders` until those end, and sends the tasks' frames to `reports`.
 ///
 /// `start` has the whole environment. The tasks die with the calling thread.
-pub fn run(start: &Start, orders: Receiver<Frame>, reports: &SyncSender<Frame>) {
+pub fn run(start: &Start, orders: impl IntoIterator<Item = Frame>, reports: &SyncSender<Frame>) {
     let Some(step) = &start.step else { return };
     process::raise_file_limit();
     let report = |rank: u32, frame: Frame| reports.send(Frame::Of(rank, Box::new(frame))).is_ok();
-    let (mut children, mut outputs, mut inputs, mut terminal) = (Vec::new(), Vec::new(), Vec::new(), None);
+    let tmpdir = start.environment.get("TMPDIR").map(PathBuf::from).filter(|dir| dir.is_dir());
+    let tmpdir = tmpdir.unwrap_or_else(|| "/tmp".into());
+    let (services, started) = match Services::start(start, step, &tmpdir, reports) {
+        Ok(services) => {
+            let started = launch::start_all(start, step, &services, report);
+            (services, started)
+        }
+        Err(fault) => (Services::default(), step.tasks.iter().map(|_| Err(fault.clone())).collect()),
+    };
+    let tell_mpi = |rank: u32| services.mpi.iter().for_each(|server| server.task_ended(rank));
+    let mut feeder = Feeder::new(tmpdir, reports.clone());
+    let mut terminal = None;
+    let mut tasks = Vec::new();
+    let mut children = Vec::new();
     let mut ties = Vec::new();
-    for (task, started) in step.tasks.iter().zip(start_all(start, step, report)) {
+    if step.reports_usage && started.iter().all(Result::is_err) {
+        let _client_is_gone = reports.send(Frame::Usage(super::Usage::default()));
+    }
+    for (task, started) in step.tasks.iter().zip(started) {
         match started {
-            Ok((process, tie)) => {
-                ties.push(tie);
+            Ok(Launched { process, tie }) => {
                 let has_terminal = start.terminal.is_some() && task.rank == 0;
                 if has_terminal {
                     terminal = process.input.as_ref().and_then(|input| input.try_clone().ok());
                 }
-                inputs.extend(process.input.map(|input| feed(input, has_terminal)));
-                outputs.push((task.rank, Pid::from_child(&process.child), process.outputs));
+                process.input.into_iter().for_each(|input| feeder.add(input, has_terminal));
+                tasks.push(Running {
+                    rank: task.rank,
+                    pid: Pid::from_child(&process.child),
+                    outputs: process.outputs,
+                });
                 children.push(process.child);
+                ties.push(tie);
             }
-            Err(fault) => fault.frames().into_iter().for_each(|frame| _ = report(task.rank, frame)),
+            Err(fault) => {
+                tell_mpi(task.rank);
+                fault.frames().into_iter().for_each(|frame| _ = report(task.rank, frame));
+            }
         }
     }
     // No task is collected before the end, so no other process can get one of these numbers.
-    let groups: Vec<Pid> = children.iter().map(Pid::from_child).collect();
+    let groups: Vec<Pid> = tasks.iter().map(|task| task.pid).collect();
     let signal_all = |number: Signal| groups.iter().for_each(|group| signal(*group, number));
     let running = &AtomicUsize::new(groups.len());
+    let meter = &Meter::start(step, &tasks, services.cgroup.as_ref(), reports);
+    let cgroup = services.cgroup.as_ref();
     std::thread::scope(|scope| {
-        for (rank, pid, outputs) in outputs {
-            scope.spawn(move || {
-                let end = follow(pid, outputs, |frame| report(rank, frame));
+        for Running { rank, pid, outputs } in tasks {
+            let finish = move || {
+                let end = meter.wait_for(rank, pid).unwrap_or_else(|error| {
+                    report(rank, error_line(&format!("the task's exit status is unknown: {error}")));
+                    Frame::Exit(1)
+                });
+                tell_mpi(rank);
                 if running.fetch_sub(1, Ordering::SeqCst) == 1 {
                     signal_all(Signal::KILL);
+                    meter.report_last();
+                    if let Some(Err(error)) = cgroup.map(Cgroup::remove) {
+                        report(
+                            rank,
+                            error_line(&format!("processes of the step have not ended yet: {error}")),
+                        );
+                    }
                 }
                 report(rank, end);
+            };
+            let follower = std::thread::Builder::new().spawn_scoped(scope, move || {
+                pass_output(pid, outputs, |frame| report(rank, frame));
+                finish();
             });
+            if let Err(error) = follower {
+                report(rank, error_line(&format!("can't start a thread for the task: {error}")));
+                signal(pid, Signal::KILL);
+                finish();
+            }
         }
         for order in orders {
             match (order, &terminal) {
-                (Frame::Input(data), _) => {
-                    // This thread keeps no copy, because dropping the last one can block.
-                    let copies =
-                        std::iter::repeat_n(Arc::new(Input { data, reports: reports.clone() }), inputs.len());
-                    inputs.iter().zip(copies).for_each(|(input, copy)| _ = input.send(copy));
-                }
-                (Frame::InputEnd, _) => inputs.clear(),
+                (Frame::Input(data), _) => feeder.pass(data),
+                (Frame::InputEnd, _) => feeder.end(),
                 // This fails only if the task has closed its terminal.
                 (Frame::Resize(size), Some(terminal)) => _ = size.set(terminal),
                 (Frame::Signal(number), _) => Signal::from_named_raw(number).into_iter().for_each(signal_all),
+                (Frame::Mpi(message), _) => {
+                    if let Some(server) = &services.mpi {
+                        server.receive(message);
+                    }
+                }
+                (Frame::X11(number, data), _) => {
+                    if let Some(display) = &services.display {
+                        display.receive(number, data);
+                    }
+                }
                 _ => {}
             }
         }
@@ -117,124 +181,31 @@ pub fn run(start: &Start, orders: Receiver<Frame>, reports: &SyncSender<Frame>) 
     children.iter_mut().for_each(|child| _ = child.wait());
 }
 
-/// Starts each task. All files are opened first, because tasks may share one that is emptied.
-fn start_all(
-    start: &Start,
-    step: &Step,
-    report: impl Fn(u32, Frame) -> bool,
-) -> Vec<Result<(Process, Tie), Fault>> {
-    let mut directory = start.directory.as_deref().unwrap_or(FALLBACK_DIRECTORY);
-    if let (false, Some(first)) = (Path::new(directory).is_dir(), step.tasks.first()) {
-        let text =
-            format!("srun: error: couldn't chdir to `{directory}': going to {FALLBACK_DIRECTORY} instead\n");
-        report(first.rank, Frame::Errors(text.into_bytes()));
-        directory = FALLBACK_DIRECTORY;
-    }
-    let opened: Vec<_> = step.tasks.iter().map(|task| open_files(task, step)).collect();
-    let launch = |(place, (task, files)): (usize, (&Task, Opened))| {
-        let (program, args) =
-            start.words.split_first().ok_or_else(|| Fault::new("there is no command".into()))?;
-        let mut command = Command::new(locate(program, directory, &start.environment));
-        command.args(args).current_dir(directory).env_clear().envs(&start.environment).env("PWD", directory);
-        command.envs(&step.variables).envs(&task.variables);
-        if let Some((count, all)) = step.gpus_per_task.zip(start.environment.get(GPUS)) {
-            let own: Vec<&str> = all.split(',').skip(place * count as usize).take(count as usize).collect();
-            if own.len() < count as usize {
-                return Err(Fault::new(format!("the job has too few GPUs for --gpus-per-task={count}")));
-            }
-            command.env(GPUS, own.join(","));
-        }
-        let terminal = start.terminal.filter(|_| task.rank == 0);
-        let setup = Setup { terminal, files: files?, umask: Some(step.umask), is_tied: true };
-        let untied = |error| Fault::new(format!("can't tie the task to its step: {error}"));
-        let tie = Tie::new().map_err(untied)?;
-        // Slurm's exit code is the number of the error.
-        let mut process = process::spawn(command, setup).map_err(|error| Fault {
-            code: error.raw_os_error().unwrap_or(1),
-            text: format!("execve(): {program}: {error}"),
-        })?;
-        let group = Pid::from_child(&process.child);
-        if let Err(error) = tie.bind(group) {
-            signal(group, Signal::KILL);
-            let _was_killed = process.child.wait();
-            return Err(untied(error));
-        }
-        Ok((process, tie))
-    };
-    step.tasks.iter().zip(opened).enumerate().map(launch).collect()
+fn error_line(text: &str) -> Frame {
+    Frame::Errors(format!("srun: error: {text}\n").into_bytes())
 }
 
-/// Slurm also finds a program in the working directory.
-fn locate(program: &str, directory: &str, environment: &BTreeMap<String, String>) -> String {
-    let is_in = |dir: &str| Path::new(dir).join(program).is_file();
-    let is_on_path = || environment.get("PATH").is_some_and(|path| path.split(':').any(is_in));
-    if !program.contains('/') && is_in(directory) && !is_on_path() {
-        format!("./{program}")
-    } else {
-        program.to_owned()
-    }
-}
-
-/// Opens a file for the output of tasks. Several writers never overwrite each other.
-///
-/// # Errors
-/// The file cannot be opened or emptied.
-pub fn open_output(path: &str, appends: bool, umask: u32) -> io::Result<File> {
-    let file = File::options().append(true).create(true).mode(0o666 & !umask).open(path)?;
-    if !appends && file.metadata().is_ok_and(|found| found.is_file() && found.len() > 0) {
-        file.set_len(0)?;
-    }
-    Ok(file)
-}
-
-fn open_files(task: &Task, step: &Step) -> Opened {
-    let open = |index: usize| {
-        let Some(path) = &task.files[index] else { return Ok(None) };
-        let file = if index == 0 { File::open(path) } else { open_output(path, step.appends, step.umask) };
-        file.map(Some).map_err(|error| Fault::new(format!("can't open {path}: {error}")))
-    };
-    Ok([open(0)?, open(1)?, open(2)?])
-}
-
-/// Writes a task's input on a thread of its own, until the returned sender is dropped.
-fn feed(mut file: File, has_terminal: bool) -> mpsc::Sender<Arc<Input>> {
-    let (sender, inputs) = mpsc::channel::<Arc<Input>>();
-    std::thread::spawn(move || {
-        // A task that has closed its input gets no more.
-        inputs.iter().for_each(|input| _ = file.write_all(&input.data));
-        if has_terminal {
-            let _task_is_over = file.write_all(&[END_OF_INPUT]);
-        }
-    });
-    sender
-}
-
-/// Reports a task's output, and returns the frame of its end. A task whose output cannot be passed on is killed.
-fn follow(task: Pid, outputs: Vec<Output>, report: impl Fn(Frame) -> bool) -> Frame {
+/// Reports a task's output until its end. A task whose output cannot be passed on is killed.
+fn pass_output(task: Pid, outputs: Vec<Output>, report: impl Fn(Frame) -> bool) {
     let send = |frame: Option<Frame>| match frame.is_none_or(&report) {
         true => Ok(()),
         false => Err(Error::Config("the client has disconnected".into())),
     };
     if let Err(error) = process::pass_output(task, outputs, send) {
-        report(Frame::Errors(format!("srun: error: {error}\n").into_bytes()));
+        report(error_line(&error.to_string()));
         signal(task, Signal::KILL);
-    }
-    let options = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
-    match rustix::io::retry_on_intr(|| rustix::process::waitid(WaitId::Pid(task), options)) {
-        Ok(Some(end)) => {
-            end.terminating_signal().map_or(Frame::Exit(end.exit_status().unwrap_or(1)), Frame::Killed)
-        }
-        _ => {
-            report(Frame::Errors(b"srun: error: the task's exit status is unknown\n".to_vec()));
-            Frame::Exit(1)
-        }
     }
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use std::fs::File;
+    use std::sync::mpsc::{self, Receiver};
+
+    use super::launch::GPUS;
     use super::*;
+    use crate::stream::Task;
 
     /// Starts a script with a task for each entry of `files`. `R` is its rank.
     fn launch(
@@ -246,6 +217,7 @@ mod tests {
             rank,
             variables: [("R".to_owned(), rank.to_string())].into(),
             files: files.clone(),
+            ..Task::default()
         };
         let tasks = (0..).zip(files).map(task).collect();
         let start = Start {
@@ -254,7 +226,13 @@ mod tests {
                 .map(|(a, b)| (a.to_owned(), b.to_owned()))
                 .into(),
             directory: dir.to_str().map(str::to_owned),
-            step: Some(Step { umask: 0o027, gpus_per_task: Some(1), tasks, ..Step::default() }),
+            step: Some(Step {
+                umask: 0o027,
+                gpus_per_task: Some(1),
+                reports_usage: true,
+                tasks,
+                ..Step::default()
+            }),
             ..Start::default()
         };
         let ((order, orders), (report, reports)) = (mpsc::channel(), mpsc::sync_channel(100));
@@ -302,12 +280,34 @@ mod tests {
     }
 
     #[test]
+    fn a_task_that_reads_late_gets_all_input_in_order() {
+        let dir = tempfile::tempdir().unwrap();
+        let script = "[ $R = 1 ] && until [ -e read ]; do sleep 0.02; done; uniq | xargs; touch read";
+        let (order, reports) = launch(dir.path(), script, &[Default::default(), Default::default()]);
+        (10..50)
+            .for_each(|piece| order.send(Frame::Input(format!("{piece}\n").repeat(20_000).into())).unwrap());
+        order.send(Frame::InputEnd).unwrap();
+        let expected = Vec::from_iter((10..50).map(|piece| piece.to_string())).join(" ") + "\n";
+        assert_eq!(collect(&reports, 2), vec![(expected, Frame::Exit(0)); 2]);
+    }
+
+    #[test]
+    fn the_usage_comes_before_the_last_end() {
+        let script =
+            "exec perl -e '$x = 1 x 3e7; 1 until (times)[0] > 0.05; select undef, undef, undef, 0.3'";
+        let (_order, reports) = launch(Path::new("/"), script, &[Default::default()]);
+        let last = reports.iter().take_while(|frame| !matches!(frame, Frame::Of(..))).last();
+        let Some(Frame::Usage(usage)) = last else { panic!("{last:?}") };
+        assert!(usage.user_ms > 0 && usage.max_rss_bytes >= 30_000_000, "{usage:?}");
+    }
+
+    #[test]
     fn nothing_outlives_the_step() {
         for (rest, stays) in [("", true), ("wait", false)] {
             let dir = tempfile::tempdir().unwrap();
             let script = format!("exec 3>lock; flock 3; sleep 600 & echo up; {rest}");
             let (order, reports) = launch(dir.path(), &script, &[Default::default()]);
-            reports.recv().unwrap();
+            reports.iter().find(|frame| matches!(frame, Frame::Of(..))).unwrap();
             let _client = stays.then_some(order);
             // The lock is free once `sleep` is dead.
             File::open(dir.path().join("lock")).unwrap().lock().unwrap();
