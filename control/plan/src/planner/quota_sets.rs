@@ -10,7 +10,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::cluster::Cluster;
-use super::need::{Choice, Demand, Need, covers};
+use super::need::{Choice, Demand, Need};
+use super::suitability::covers;
 use super::{Host, World};
 use crate::allocation::MEMORY;
 use crate::config::quota_sets::{Bound, HOSTS, Limit, Measure, Rule};
