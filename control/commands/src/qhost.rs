@@ -6,6 +6,8 @@ use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
 
 use plan::admission::{is_listed, selects_host};
+use plan::config::settings::Settings;
+use plan::hardware;
 use plan::planner::{self, Groups, InstanceView};
 use queue::lists::list;
 use queue::local_time;
@@ -27,7 +29,7 @@ Shows the hosts with their processors, load and memory. A host without a running
   -q              with their queues
   -j              with their jobs
   -u USER,...     with the jobs of these users
-  -F [NAME,...]   with their resources and what is left of the consumables
+  -F [NAME,...]   with their resources and what is left of the consumables; num_gpu and gpu_types are their GPUs
   -ncb            without the columns of sockets, cores and threads
   -vm             with the accelerator of VMs, and why KVM does not work; a terminal gets this if a host has QEMU
   -xml            as XML
@@ -83,6 +85,7 @@ impl Args {
 
 fn parse(args: Vec<String>) -> Result<Args, Failure> {
     let (mut asked, mut args) = (Args::default(), args.into_iter().peekable());
+    let mut shows_jobs = false;
     while let Some(arg) = args.next() {
         match arg.as_str() {
             "-h" => asked.hosts.extend(list(&value_of(&arg, &mut args)?)),
@@ -90,12 +93,15 @@ fn parse(args: Vec<String>) -> Result<Args, Failure> {
             "-ncb" => asked.hides_topology = true,
             "-vm" => asked.shows_accelerator = true,
             "-q" => asked.queues = true,
-            "-j" => asked.users.extend(asked.users.is_empty().then(|| "*".to_owned())),
-            "-u" => asked.users = list(&value_of(&arg, &mut args)?),
+            "-j" => shows_jobs = true,
+            "-u" => asked.users.extend(list(&value_of(&arg, &mut args)?)),
             "-F" => asked.resources = Some(list(&args.next_if(|a| !a.starts_with('-')).unwrap_or_default())),
             "-xml" => asked.xml = true,
             other => return Err(unknown_option("qhost", other)),
         }
+    }
+    if shows_jobs && asked.users.is_empty() {
+        asked.users.push("*".into());
     }
     Ok(asked)
 }
@@ -136,6 +142,24 @@ fn values(status: &HostStatus, is_up: bool) -> [String; 10] {
         fixed(size(status.swap_total_bytes)),
         live(size(status.swap_used_bytes)),
     ]
+}
+
+/// The number of a host's GPUs and the count of each type, if they are `wanted`. An empty list wants all.
+fn gpu_values(settings: &Settings, name: &str, status: &HostStatus, wanted: &[String]) -> Vec<Resource> {
+    let gpus = hardware::gpus_of(settings.host(name), &status.hardware, &settings.policy);
+    let mut counts: BTreeMap<&str, u32> = BTreeMap::new();
+    for gpu in gpus.iter().filter(|gpu| !gpu.kind.is_empty()) {
+        *counts.entry(&gpu.kind).or_default() += 1;
+    }
+    let kinds: Vec<String> = counts.iter().map(|(kind, count)| format!("{kind}:{count}")).collect();
+    let values = [
+        (!gpus.is_empty()).then(|| ("num_gpu", gpus.len().to_string())),
+        (!kinds.is_empty()).then(|| ("gpu_types", kinds.join(","))),
+    ];
+    let is_wanted = |key: &str| wanted.is_empty() || wanted.iter().any(|name| name == key);
+    let shown =
+        values.into_iter().flatten().filter(|(key, _)| is_wanted(key) && settings.resource(key).is_none());
+    shown.map(|(key, value)| ("hl".to_owned(), key.to_owned(), value)).collect()
 }
 
 fn qhost(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
@@ -179,7 +203,10 @@ fn qhost(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
             && (asked.hosts.is_empty() || asked.hosts.iter().any(|wanted| is_meant(wanted, name)))
     }) {
         let own: Vec<&InstanceView> = instances.iter().filter(|instance| instance.host == *name).collect();
-        let resources = resources_of(name, status, own.first().copied());
+        let mut resources = resources_of(name, status, own.first().copied());
+        resources.extend(
+            asked.resources.iter().flat_map(|wanted| gpu_values(&view.settings, name, status, wanted)),
+        );
         let is_here = |row: &&Row<'_>| row.place.split_once('@').is_some_and(|(_, host)| host == name);
         entries.push(Entry {
             name,

@@ -10,7 +10,8 @@ use std::process::ExitCode;
 
 use files::clock::now_ms;
 use files::layout::Layout;
-use files::{names, pattern};
+use files::{names, pattern, users};
+use nix::unistd::{Gid, Group};
 use plan::accounting::split_category;
 use plan::config::settings::InForce;
 use plan::ids::plain_number;
@@ -18,7 +19,7 @@ use plan::{JobId, TaskRange};
 use queue::local_time;
 use queue::paths::QueuePaths;
 
-use crate::{Failure, Output, find, run, unknown_option, value_of, view};
+use crate::{Failure, Output, find, run, unknown_option, value_of, view, warn};
 use lines::{Line, each, last_rotated, search, unwritten};
 
 const HELP: &str = "\
@@ -29,12 +30,12 @@ Shows what finished jobs used. Without -j: totals.
   -j [JOB]        details of the runs of a job: number, name or pattern
   -t N[-M[:S]]    only these tasks
   -o [USER]       only this user's; without a name: totals for each user
-  -q [QUEUE]      likewise for queues
+  -q [QUEUE]      likewise for queues; QUEUE@HOST also selects a host
   -h [HOST]       likewise for hosts
   -g [GROUP], -P [PROJECT], -A [ACCOUNT], -pe [NAME], -slots [N]    likewise
   -b TIME, -e TIME    only jobs begun from or up to [[CC]YY]MMDDhhmm[.SS]
   -E              -b, -e and -d mean the jobs' ends
-  -d DAYS         only jobs begun in the last DAYS days
+  -d DAYS         only jobs begun in the last DAYS days, or in those after -b or before -e
   -f FILE         read FILE instead of the cluster's accounting file; - is the standard input
   --help          this text
 ";
@@ -72,13 +73,14 @@ struct Args {
 fn parse(args: Vec<String>) -> Result<Args, Failure> {
     let mut asked = Args::default();
     let mut args = args.into_iter().peekable();
+    let mut span_s = None;
     let time = |text: String| {
         local_time::parse_compact(&text, now_ms()).map(|ms| Some(ms / 1000)).map_err(Failure::new)
     };
     while let Some(arg) = args.next() {
         let option = if arg == "-u" { "-o" } else { &arg };
-        if let Some(key) = KEYS.iter().position(|(known, ..)| *known == option) {
-            asked.keys.insert(key, args.next_if(|a| !a.starts_with('-')));
+        if KEYS.iter().any(|(known, ..)| *known == option) {
+            asked.select(option, args.next_if(|a| !a.starts_with('-')));
             continue;
         }
         match option {
@@ -91,7 +93,7 @@ fn parse(args: Vec<String>) -> Result<Args, Failure> {
                 let days: u32 = value
                     .parse()
                     .map_err(|_| Failure::new(format!("option -d takes a number of days, not {value:?}")))?;
-                asked.since_s = Some(now_ms() / 1000 - i64::from(days) * 86_400);
+                span_s = Some(i64::from(days) * 86_400);
             }
             "-b" => asked.since_s = time(value_of(&arg, &mut args)?)?,
             "-e" => asked.until_s = time(value_of(&arg, &mut args)?)?,
@@ -103,10 +105,36 @@ fn parse(args: Vec<String>) -> Result<Args, Failure> {
             other => return Err(unknown_option("qacct", other)),
         }
     }
+    match (span_s, asked.since_s, asked.until_s) {
+        (None, ..) => {}
+        (Some(_), Some(_), Some(_)) => warn("-d has no effect beside both -b and -e"),
+        (Some(span_s), Some(since_s), None) => asked.until_s = Some(since_s + span_s),
+        (Some(span_s), None, until_s) => asked.since_s = Some(until_s.unwrap_or(now_ms() / 1000) - span_s),
+    }
     Ok(asked)
 }
 
 impl Args {
+    /// Takes an option of [`KEYS`]. The lines have names, where a user may give a number or a queue instance.
+    fn select(&mut self, option: &str, mut wanted: Option<String>) {
+        let number = wanted.as_ref().and_then(|wanted| wanted.parse::<u32>().ok());
+        let instance = wanted.as_ref().and_then(|wanted| wanted.split_once('@'));
+        match (option, number, instance) {
+            ("-o", Some(uid), _) => wanted = Some(users::label(uid)),
+            ("-g", Some(gid), _) => {
+                // The lines of a group that the database lacks have its number.
+                let group = Group::from_gid(Gid::from_raw(gid)).ok().flatten();
+                wanted = group.map(|group| group.name).or(wanted);
+            }
+            ("-q", _, Some((queue, host))) => {
+                self.select("-h", Some(host.to_owned()));
+                wanted = Some(queue.to_owned());
+            }
+            _ => {}
+        }
+        self.keys.extend(KEYS.iter().position(|(known, ..)| *known == option).map(|key| (key, wanted)));
+    }
+
     fn wants(&self, line: &Line<'_>) -> bool {
         let is_meant = |(key, wanted): (&usize, &Option<String>)| {
             let (option, _, field) = KEYS[*key];
@@ -339,4 +367,28 @@ fn totals(
         )?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    fn parsed(line: &str) -> Args {
+        parse(line.split(' ').map(str::to_owned).collect()).unwrap()
+    }
+
+    #[test]
+    fn days_count_from_the_given_time() {
+        for line in ["-b 202001100000 -d 2", "-d 2 -b 202001100000", "-d 2 -e 202001120000"] {
+            let asked = parsed(line);
+            assert_eq!(asked.since_s, parsed("-b 202001100000").since_s, "{line}");
+            assert_eq!(asked.until_s, parsed("-e 202001120000").until_s, "{line}");
+        }
+    }
+
+    #[test]
+    fn numbers_and_queue_instances_select_by_name() {
+        assert_eq!(parsed("-o 0 -g 0 -q all.q@n1").keys, parsed("-o root -g root -q all.q -h n1").keys);
+    }
 }
