@@ -93,6 +93,14 @@ fn place(view: &View, share: &Share) -> String {
     format!("{}@{}", view.settings.queue_name(&share.queue), share.host)
 }
 
+/// Numbers such as `1,5,9-12`.
+pub fn number_list(numbers: &Ranges) -> String {
+    let span = |(first, last): (u64, u64)| {
+        if first == last { first.to_string() } else { format!("{first}-{last}") }
+    };
+    numbers.intervals().map(span).collect::<Vec<_>>().join(",")
+}
+
 /// Writes task numbers as `1-19:2,23`: as few ranges of the array's own step as possible.
 pub fn task_list(range: &TaskRange, intervals: impl Iterator<Item = (u64, u64)>) -> String {
     let parts: Vec<String> = intervals

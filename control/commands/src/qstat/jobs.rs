@@ -139,7 +139,7 @@ pub(super) fn line(out: &mut impl Write, view: &View, asked: &Args, row: &Row<'_
         (1..row.slots).try_for_each(|_| writeln!(out, "{:indent$}{place}SLAVE  {}", "", row.tasks))?;
     }
     if asked.requests {
-        requests(view, row)
+        requests(view, asked, row)
             .iter()
             .try_for_each(|(title, _, text)| writeln!(out, "       {:<17} {text}", format!("{title}:")))?;
     }
@@ -169,7 +169,7 @@ fn share(view: &View, row: &Row<'_>) -> f64 {
 }
 
 /// The lines of `-r`, each with its title and, unless it has attributes there, its XML element.
-fn requests(view: &View, row: &Row<'_>) -> Vec<(&'static str, Option<&'static str>, String)> {
+fn requests(view: &View, asked: &Args, row: &Row<'_>) -> Vec<(&'static str, Option<&'static str>, String)> {
     let (new, request) = (row.new, &row.new.request);
     let ids = |ids: &[JobId]| ids.iter().map(JobId::to_string).collect::<Vec<_>>().join(",");
     let granted = row
@@ -182,6 +182,8 @@ fn requests(view: &View, row: &Row<'_>) -> Vec<(&'static str, Option<&'static st
     if like_grid_engine && !hard.is_empty() {
         hard = hard.replace('\n', &format!(" ({CONTRIBUTION})\n")) + &format!(" ({CONTRIBUTION})");
     }
+    let binding =
+        request.cores.binding.as_ref().map_or_else(|| only_there("NONE".into()), ToString::to_string);
     let lines = [
         ("Full jobname", Some("full_job_name"), new.name.clone()),
         ("Master Queue", Some("master_queue"), row.run.map(|_| row.place.clone()).unwrap_or_default()),
@@ -198,7 +200,7 @@ fn requests(view: &View, row: &Row<'_>) -> Vec<(&'static str, Option<&'static st
         ("Predecessor Jobs (request)", Some("predecessor_jobs_req"), only_there(ids(&new.waits.jobs))),
         ("Predecessor Jobs", Some("predecessor_jobs"), ids(&new.waits.jobs)),
         ("Predecessor Array Jobs", Some("ad_predecessor_jobs"), ids(&new.waits.arrays)),
-        ("Binding", Some("binding"), only_there("NONE".into())),
+        ("Binding", Some("binding"), if asked.hides_binding { String::new() } else { binding }),
     ];
     lines.into_iter().filter(|(title, _, text)| !text.is_empty() || title.ends_with("Resources")).collect()
 }
@@ -277,12 +279,12 @@ fn row_as_xml<W: Write>(xml: &mut Xml<W>, view: &View, asked: &Args, row: &Row<'
     if !row.tasks.is_empty() {
         xml.text("tasks", &row.tasks)?;
     }
-    if asked.requests { requests_as_xml(xml, view, row) } else { Ok(()) }
+    if asked.requests { requests_as_xml(xml, view, asked, row) } else { Ok(()) }
 }
 
-fn requests_as_xml<W: Write>(xml: &mut Xml<W>, view: &View, row: &Row<'_>) -> io::Result<()> {
+fn requests_as_xml<W: Write>(xml: &mut Xml<W>, view: &View, asked: &Args, row: &Row<'_>) -> io::Result<()> {
     let request = &row.new.request;
-    let mut lines = requests(view, row);
+    let mut lines = requests(view, asked, row);
     if view.settings.compatibility.grid_engine_output {
         lines.retain(|(_, element, _)| *element != Some("master_queue"));
     }

@@ -17,7 +17,7 @@ use queue::lists::list;
 
 use crate::places::Places;
 use crate::select::{self, Target};
-use crate::{Failure, Output, find, run, unknown_option, value_of, view};
+use crate::{Failure, Output, find, run, unknown_option, value_of, view, warn};
 
 const HELP: &str = "\
 usage: qstat [options]
@@ -43,6 +43,7 @@ Shows jobs: yours, or those of the users given.
   -ext            with projects and tickets
   -pri, -urg      with the parts of the priority. The urgency is always 0
   -j [JOB,...]    details of jobs, and why they wait
+  -ncb            with -r or -j: nothing about the binding to cores
   -xml            as XML
   --help          this text
 
@@ -79,6 +80,7 @@ struct Args {
     extended: bool,
     priorities: bool,
     urgency: bool,
+    hides_binding: bool,
     xml: bool,
     jobs: Option<Vec<Target>>,
     /// Reads what the running jobs of `-ext` have used.
@@ -119,8 +121,7 @@ fn parse(args: Vec<String>) -> Result<Args, Failure> {
             "-ext" => asked.extended = true,
             "-pri" => asked.priorities = true,
             "-urg" => asked.urgency = true,
-            // No job is bound to cores.
-            "-ncb" => {}
+            "-ncb" => asked.hides_binding = true,
             "-xml" => asked.xml = true,
             "-j" => asked.jobs = Some(select::parse_list(args.next_if(|a| !a.starts_with('-')).as_slice())?),
             option if asked.places.take(option, &mut args)? => {}
@@ -130,24 +131,50 @@ fn parse(args: Vec<String>) -> Result<Args, Failure> {
     Ok(asked)
 }
 
+/// Names the options of a command line that the others leave without an effect.
+fn idle_options(args: &[String], asked: &Args) -> Vec<String> {
+    let (idle, why): (&[&str], _) = match &asked.jobs {
+        Some(_) => {
+            (&["-u", "-s", "-pe", "-q", "-l", "-U", "-qs", "-f", "-F", "-ne", "-g", "-explain"], "beside -j")
+        }
+        None if asked.clusters => {
+            (&["-s", "-pe", "-F", "-ne", "-explain", "-r", "-pri", "-urg"], "beside -g c")
+        }
+        None if !asked.full => (&["-ne"], "without -f"),
+        None => (&[], ""),
+    };
+    let given = idle.iter().filter(|option| args.iter().any(|arg| arg == *option));
+    let mut texts: Vec<String> = given.map(|option| format!("{option} has no effect {why}")).collect();
+    if asked.jobs.iter().flatten().any(|target| matches!(target, Target::Job(_, Some(_)))) {
+        texts.push("-j shows all tasks of a job".into());
+    }
+    let is_unknown =
+        |pair: &&[String]| pair[0] == "-explain" && pair[1].contains(|char| !"aAcE,".contains(char));
+    let unknown = args.windows(2).filter(is_unknown);
+    texts.extend(unknown.map(|pair| format!("-explain takes letters of aAcE, not {:?}", pair[1])));
+    texts
+}
+
 fn qstat(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
     let mut asked = parse(args.clone())?;
     let view = find::layout().and_then(view::load);
     if let Some(targets) = &asked.jobs {
+        idle_options(&args, &asked).iter().for_each(|text| warn(text));
         // Kaldi waits and asks again if the text has this word.
         let unreadable = |failure: Failure| Failure {
             text: format!("can't read the qmaster's state: {}", failure.text),
             code: UNREADABLE,
         };
         let view = view.map_err(unreadable)?;
-        let (jobs, missing) = details::gather(&view, targets).map_err(unreadable)?;
+        let (jobs, missing) = details::gather(&view, targets, !asked.hides_binding).map_err(unreadable)?;
         return details::write(out, &view.settings, &jobs, &missing, asked.xml);
     }
     let view = view?;
     let like_grid_engine = view.settings.compatibility.grid_engine_output;
     if like_grid_engine {
-        asked = parse(defaults::add(&view.layout, args, parse)?)?;
+        asked = parse(defaults::add(&view.layout, args.clone(), parse)?)?;
     }
+    idle_options(&args, &asked).iter().for_each(|text| warn(text));
     let is_known = |entry: &&String| {
         view.settings.queues.iter().any(|queue| selects(&view.settings, entry, &queue.name, None))
     };
@@ -172,4 +199,26 @@ fn qstat(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
     drop(rows);
     std::mem::forget(view);
     shown
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_option_without_an_effect_is_named() {
+        for (line, expected) in [
+            ("-r -xml -j 1", ""),
+            ("-f -ne -explain aE", ""),
+            ("-j 1 -u ann", "-u has no effect beside -j"),
+            ("-j 1.2", "-j shows all tasks of a job"),
+            ("-g c -s r", "-s has no effect beside -g c"),
+            ("-ne", "-ne has no effect without -f"),
+            ("-explain x", "-explain takes letters of aAcE, not \"x\""),
+        ] {
+            let args: Vec<String> = line.split(' ').map(str::to_owned).collect();
+            assert_eq!(idle_options(&args, &parse(args.clone()).unwrap()).concat(), expected);
+        }
+    }
 }

@@ -11,8 +11,9 @@ use std::io::Write;
 
 use files::users;
 use plan::config::settings::Settings;
-use plan::{Job, JobId, NewJob, Run, RunKey, TaskId, planner};
+use plan::{Job, JobId, NewJob, Ranges, Run, RunKey, Share, TaskId, planner};
 use queue::local_time;
+use queue::rows::number_list;
 use queue::submission::Spec;
 use queue::usage::{self, Live};
 use queue::view::View;
@@ -37,6 +38,8 @@ pub(super) struct Details<'a> {
     predecessors: Vec<JobId>,
     successors: Vec<JobId>,
     runs: Vec<(TaskId, &'a Run, Live)>,
+    /// False with `-ncb`.
+    shows_binding: bool,
     /// Why it waits.
     reasons: Vec<String>,
 }
@@ -51,6 +54,7 @@ impl Details<'_> {
 pub(super) fn gather<'a>(
     view: &'a View,
     targets: &[Target],
+    shows_binding: bool,
 ) -> Result<(Vec<Details<'a>>, Vec<String>), Failure> {
     let (mut jobs, mut missing) =
         (Vec::from_iter(view.queue.jobs.values().filter(|_| targets.is_empty())), Vec::new());
@@ -73,7 +77,7 @@ pub(super) fn gather<'a>(
     };
     let (mut all, mut explained, mut usage) = (Vec::new(), 0, usage::Reader::default());
     for job in jobs {
-        let mut details = of_job(view, job, &mut usage)?;
+        let mut details = Details { shows_binding, ..of_job(view, job, &mut usage)? };
         if !job.waiting.is_empty() && explained < EXPLAINED_MAX {
             explained += 1;
             details.reasons.extend(planner::explain(view.world(&hosts, &groups), job, local_time::short));
@@ -99,6 +103,7 @@ fn of_job<'a>(view: &View, job: &'a Job, usage: &mut usage::Reader) -> Result<De
         predecessors: new.waits.jobs.iter().copied().filter(|id| view.queue.jobs.contains_key(id)).collect(),
         successors: successors.map(|other| other.new.id).collect(),
         runs,
+        shows_binding: true,
         reasons: Vec::from_iter(is_incoming.then(|| "submitted, not yet accepted by a master".to_owned())),
     })
 }
@@ -180,6 +185,22 @@ fn paths(list: &str) -> Vec<(&str, &str)> {
 fn recipients(new: &NewJob, spec: Option<&Spec>) -> Vec<String> {
     let owner = spec.filter(|_| new.notes.mail_to.is_empty() && !new.owner.is_empty());
     owner.map_or(new.notes.mail_to.clone(), |spec| vec![format!("{}@{}", new.owner, spec.origin.host)])
+}
+
+/// A job's QOS, unless that is `normal`.
+fn special_qos<'a>(settings: &'a Settings, new: &'a NewJob) -> Option<&'a str> {
+    Some(settings.qos_name(new)).filter(|name| *name != plan::config::qos::NORMAL)
+}
+
+/// The CPUs of a run as `HOST=0-3`, for each host on which it is bound.
+fn bound_cpus(run: &Run) -> Option<String> {
+    let of_share = |share: &Share| {
+        let cpus: Ranges = share.cpus.iter().map(|cpu| u64::from(*cpu)).collect();
+        format!("{}={}", share.host, number_list(&cpus))
+    };
+    let each: Vec<String> =
+        run.allocation.shares.iter().filter(|share| !share.cpus.is_empty()).map(of_share).collect();
+    (!each.is_empty()).then(|| each.join(" "))
 }
 
 /// The most slots of a parallel job. Grid Engine writes an open end as a number.

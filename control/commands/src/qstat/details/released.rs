@@ -7,7 +7,7 @@ use plan::{JobId, NewJob};
 use queue::local_time;
 use queue::submission::Spec;
 
-use super::{Details, joined, line};
+use super::{Details, bound_cpus, joined, line, special_qos};
 use crate::xml::Xml;
 
 /// Grid Engine's key, its XML element, and the value.
@@ -64,6 +64,7 @@ pub(super) fn write_submission(
     let mut facts = Facts::default();
     of_request(&mut facts, settings, new);
     of_submission(&mut facts, spec);
+    facts.some("binding", "JB_binding", new.request.cores.binding.as_ref());
     facts.write(out)
 }
 
@@ -77,6 +78,7 @@ fn of_job(settings: &Settings, details: &Details<'_>) -> Facts {
     facts.add("group", "JB_group", &new.group);
     of_request(&mut facts, settings, new);
     details.spec().into_iter().for_each(|spec| of_submission(&mut facts, spec));
+    facts.some("binding", "JB_binding", new.request.cores.binding.as_ref().filter(|_| details.shows_binding));
     facts.list("jid_successor_list", "JB_jid_successor_list", &details.successors);
     for (task, run, live) in &details.runs {
         let text = format!(
@@ -90,6 +92,11 @@ fn of_job(settings: &Settings, details: &Details<'_>) -> Facts {
         let shares = shares
             .map(|share| format!("{}@{}={}", settings.queue_name(&share.queue), share.host, share.slots));
         facts.list(&format!("exec_host_list {task:>4}"), "JAT_granted_destin_identifier_list", shares);
+        facts.some(
+            &format!("binding {task:>4}"),
+            "JAT_binding",
+            bound_cpus(run).filter(|_| details.shows_binding),
+        );
     }
     for (task, end) in &job.bad_ends {
         facts.some(&format!("ended_by {task:>4}"), "JAT_ended_by", end.limit.as_ref());
@@ -110,6 +117,8 @@ fn of_request(facts: &mut Facts, settings: &Settings, new: &NewJob) {
     facts.add("job_name", "JB_job_name", &new.name);
     facts.some("priority", "JB_priority", Some(new.priority).filter(|priority| *priority != 0));
     facts.some("project", "JB_project", request.project.as_ref());
+    facts.some("qos", "JB_qos", special_qos(settings, new));
+    facts.some("reservation", "JB_reservation", settings.reservation_name(request));
     facts.some("hard resource_list", "JB_hard_resource_list", Some(settings.show_requests(&request.hard)));
     facts.list("counted per host", "JB_per_host_list", &request.per_host);
     facts.some("soft resource_list", "JB_soft_resource_list", Some(settings.show_requests(&request.soft)));

@@ -7,7 +7,7 @@ use plan::config::settings::Settings;
 use queue::local_time;
 use queue::submission::Spec;
 
-use super::{Details, joined, line, most_slots, one_line, paths, recipients};
+use super::{Details, bound_cpus, joined, line, most_slots, one_line, paths, recipients, special_qos};
 
 /// The lines of one job.
 #[derive(Debug, Default)]
@@ -95,13 +95,20 @@ impl Sheet {
     }
 
     /// The lines after the dependencies.
-    fn more_options(&mut self, new: &NewJob, spec: Option<&Spec>) {
+    fn more_options(&mut self, settings: &Settings, new: &NewJob, spec: Option<&Spec>, shows_binding: bool) {
         self.list("ja_ad_predecessor_list", &new.waits.arrays);
         self.some("project", new.request.project.as_ref());
         self.some("job-array tasks", spec.map_or(new.array, Spec::written_array));
         self.some("maximum concurrency", new.array.map(|_| new.task_limit).filter(|limit| *limit > 0));
         self.list("context", new.notes.context.iter().map(|(name, value)| format!("{name}={value}")));
-        self.add("binding", "NONE");
+        self.some("qos", special_qos(settings, new));
+        self.some("reservation", settings.reservation_name(&new.request));
+        if shows_binding {
+            self.add(
+                "binding",
+                new.request.cores.binding.as_ref().map_or("NONE".into(), ToString::to_string),
+            );
+        }
         self.some(
             "job_type",
             spec.map(|spec| match (&spec.command, &spec.stream) {
@@ -123,7 +130,7 @@ pub(super) fn write_submission(
     let mut sheet = Sheet::default();
     sheet.add("job_number", "unassigned");
     sheet.options(settings, new, Some(spec));
-    sheet.more_options(new, Some(spec));
+    sheet.more_options(settings, new, Some(spec), true);
     out.write_all(sheet.0.as_bytes())
 }
 
@@ -139,9 +146,11 @@ pub(super) fn write_job(out: &mut dyn Write, settings: &Settings, details: &Deta
     sheet.options(settings, new, details.spec());
     sheet.list("jid_predecessor_list", &details.predecessors);
     sheet.list("jid_successor_list", &details.successors);
-    sheet.more_options(new, details.spec());
+    sheet.more_options(settings, new, details.spec(), details.shows_binding);
     details.runs.iter().for_each(|(task, _, live)| sheet.add(&format!("usage {task:>9}"), live));
-    details.runs.iter().for_each(|(task, ..)| sheet.add(&format!("binding {task:>7}"), "NONE"));
+    for (task, run, _) in details.runs.iter().filter(|_| details.shows_binding) {
+        sheet.add(&format!("binding {task:>7}"), bound_cpus(run).as_deref().unwrap_or("NONE"));
+    }
     job.bad_ends
         .iter()
         .for_each(|(task, end)| sheet.some(&format!("ended_by {task:>6}"), end.limit.as_ref()));

@@ -8,7 +8,7 @@ use plan::config::settings::Settings;
 use plan::{JobId, Phase, TaskRange};
 use queue::submission::Spec;
 
-use super::{Details, most_slots, paths, recipients};
+use super::{Details, most_slots, paths, recipients, special_qos};
 use crate::xml::Xml;
 
 /// The bit of each letter in `JB_mail_options`.
@@ -174,6 +174,7 @@ fn job(settings: &Settings, details: &Details<'_>) -> Vec<Node> {
         (spec.is_some_and(|spec| spec.no_shell), NO_SHELL),
     ];
     let array = spec.map_or(new.array, Spec::written_array).unwrap_or(TaskRange::SINGLE);
+    let binding = request.cores.binding.as_ref().map(ToString::to_string).unwrap_or_default();
     vec![
         text("JB_job_number", new.id),
         text("JB_ar", 0),
@@ -239,9 +240,11 @@ fn job(settings: &Settings, details: &Details<'_>) -> Vec<Node> {
         text("JB_version", 0),
         list("JB_ja_structure", "task_id_range", [range(array.first, array.last, array.step)]),
         text("JB_type", kinds.iter().filter(|(is_set, _)| *is_set).map(|(_, bit)| bit).sum::<u32>()),
-        text("JB_binding", ""),
+        some("JB_binding", details.shows_binding.then_some(binding)),
         text("JB_ja_task_concurrency", new.task_limit),
         text("JB_nurg", "0.000000"),
+        some("JB_qos", special_qos(settings, new)),
+        some("JB_reservation", settings.reservation_name(request)),
     ]
 }
 
