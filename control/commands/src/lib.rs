@@ -53,6 +53,7 @@ use std::process::ExitCode;
 use files::{Error, Result};
 
 pub use slurm::COMMANDS as SLURM_COMMANDS;
+pub use slurm::import::{ImportReport, SlurmFiles, import_slurm};
 use warnings::warn;
 
 /// A command's entry point. It takes the arguments behind the command's name.

@@ -7,7 +7,7 @@
 //! 3. A search holds one block of a file, and the caller decides which lines stay in memory
 //!    (`memory_does_not_grow_with_the_accounting` in the tests of `control`).
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
 use std::ops::ControlFlow;
@@ -16,7 +16,8 @@ use std::path::Path;
 use files::layout::Layout;
 use files::{At, Result, disk};
 use plan::accounting::Entry;
-use plan::{JobId, Queue};
+use plan::slurm::is_task_number;
+use plan::{JobId, Queue, TaskId};
 
 use crate::paths::QueuePaths;
 use crate::{ledger, recover};
@@ -106,6 +107,19 @@ pub fn search(
     wanted: &Wanted,
     mut found: impl FnMut(JobId, &str),
 ) -> Result<()> {
+    search_until(layout, recent, wanted, |job, line| {
+        found(job, line);
+        ControlFlow::Continue(())
+    })
+}
+
+/// A [`search`] that `found` can end.
+fn search_until(
+    layout: &Layout,
+    recent: &[String],
+    wanted: &Wanted,
+    mut found: impl FnMut(JobId, &str) -> ControlFlow<()>,
+) -> Result<()> {
     let Wanted { since_s, jobs, owners, lines_max } = wanted;
     let mut examined = 0;
     let mut horizon = Horizon::at(*since_s);
@@ -122,7 +136,7 @@ pub fn search(
             && (jobs.is_empty() || jobs.contains(&job))
             && (owners.is_empty() || owners.contains(owner))
         {
-            found(job, line);
+            found(job, line)?;
         }
         horizon.pass(ended_s)
     };
@@ -146,6 +160,51 @@ pub fn search(
         }
     }
     Ok(())
+}
+
+/// The tasks of arrays that have some short numbers: those that the queue knows, and those of the arrays with a task that
+/// has ended since `since_s`. Numbers are reused, and the newest array wins. Other numbers cost no read.
+pub fn find_tasks(
+    layout: &Layout,
+    queue: &Queue,
+    recent: &[String],
+    mut numbers: BTreeSet<u64>,
+    since_s: i64,
+) -> Result<BTreeMap<u64, (JobId, TaskId)>> {
+    let mut found = BTreeMap::new();
+    numbers.retain(|number| is_task_number(*number) && !queue.jobs.contains_key(&JobId(*number)));
+    numbers.retain(|number| {
+        let (job, task) = queue.find_raw_id(*number);
+        found.extend(task.map(|task| (*number, (job, task))));
+        task.is_none()
+    });
+    if numbers.is_empty() {
+        return Ok(found);
+    }
+    let mut last_job = None;
+    search_until(layout, recent, &Wanted { since_s, ..Wanted::default() }, |job, line| {
+        // Parsing is slow, and each line of an array has all its numbers.
+        let may_have_numbers = last_job.replace(job) != Some(job) && line.contains("task_numbers");
+        if let Some(entry) = may_have_numbers.then(|| Entry::parse(line)).flatten() {
+            numbers.retain(|number| {
+                let task = entry.task_of_raw_id(*number);
+                found.extend(task.map(|task| (*number, (job, task))));
+                task.is_none()
+            });
+        }
+        if numbers.is_empty() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    })?;
+    Ok(found)
+}
+
+/// The same for one number, at any time.
+pub fn find_task(
+    layout: &Layout,
+    queue: &Queue,
+    recent: &[String],
+    number: u64,
+) -> Result<Option<(JobId, TaskId)>> {
+    Ok(find_tasks(layout, queue, recent, [number].into(), 0)?.remove(&number))
 }
 
 /// All entries of some jobs, the oldest first.
@@ -206,6 +265,10 @@ impl JobSearch {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use plan::accounting::deletion_line;
+    use plan::planner::testing::{Bench, new_job};
+    use plan::{NewJob, TaskRange};
+
     use super::*;
 
     /// A job that was submitted, has started and has ended at `at_s`.
@@ -229,6 +292,24 @@ mod tests {
         let current = line(3, 9) + "damaged\n" + &line(4, 9) + torn.trim_end();
         std::fs::write(dir.path().join("accounting"), current).unwrap();
         assert_eq!(jobs(dir.path(), &[line(4, 9), line(5, 9)], &Wanted::default()), [5, 4, 3, 2, 1]);
+    }
+
+    #[test]
+    fn the_accounting_knows_the_task_numbers_that_the_queue_has_forgotten() {
+        let mut bench = Bench::with_hosts(&[], &[]);
+        let new = NewJob { slurm: Some(Box::default()), ..new_job(7, TaskRange::new(2, 8, 3)) };
+        let new = bench.queue.numbered(new);
+        let number = new.raw_id(Some(TaskId(5)));
+        let job = bench.submit(new);
+        let ended =
+            deletion_line(&bench.settings, &bench.queue.jobs[&job], (None, false), None, 9_000).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let layout = Layout::new(dir.path());
+        let task = Some((job, TaskId(5)));
+        assert_eq!(find_task(&layout, &bench.queue, &[], number).unwrap(), task);
+        std::fs::write(layout.accounting(), ended + &line(8, 9)).unwrap();
+        let found = |number| find_task(&layout, &Queue::default(), &[], number).unwrap();
+        assert_eq!([found(number), found(number + 2), found(7)], [task, None, None]);
     }
 
     #[test]

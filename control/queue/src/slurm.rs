@@ -1,6 +1,5 @@
 //! The names of a Slurm job's files, which the commands and the shepherd both work out.
 
-use plan::slurm::raw_id;
 use plan::{JobId, NewJob, TaskId};
 
 use crate::variables::WIDTH_MAX;
@@ -11,6 +10,8 @@ const NO_TASK: u64 = 4_294_967_294;
 /// The values of the patterns in a file name.
 #[derive(Debug, Clone, Copy)]
 pub struct FileNames<'a> {
+    /// `%j`: see [`NewJob::raw_id`].
+    pub id: u64,
     /// `%A`.
     pub job: JobId,
     /// `%a`; `None` for a job that is no array.
@@ -34,7 +35,8 @@ pub fn file_name(pattern: &str, names: &FileNames<'_>) -> String {
     if pattern.contains('\\') {
         return pattern.split("\\\\").map(|part| part.replace('\\', "")).collect::<Vec<_>>().join("\\");
     }
-    let (mut path, mut rest, id) = (String::new(), pattern, raw_id(names.job, names.task));
+    let mut path = String::new();
+    let mut rest = pattern;
     while let Some((before, after)) = rest.split_once('%') {
         let (digits, after) =
             after.split_at(after.find(|char: char| !char.is_ascii_digit()).unwrap_or(after.len()));
@@ -45,8 +47,8 @@ pub fn file_name(pattern: &str, names: &FileNames<'_>) -> String {
             (Some('%'), _) => "%".to_owned(),
             (Some('A'), _) => padded(names.job.0),
             (Some('a'), _) => padded(names.task.map_or(NO_TASK, |task| task.0)),
-            (Some('J'), Some(step)) => format!("{}.{step}", padded(id)),
-            (Some('j' | 'J'), _) => padded(id),
+            (Some('J'), Some(step)) => format!("{}.{step}", padded(names.id)),
+            (Some('j' | 'J'), _) => padded(names.id),
             (Some('s'), step) => step.map_or("batch".to_owned(), |step| padded(step.into())),
             (Some('n'), _) => padded(names.node.into()),
             (Some('t'), _) => padded(names.rank.into()),
@@ -85,6 +87,7 @@ mod tests {
     #[test]
     fn patterns_are_slurms() {
         let script = FileNames {
+            id: 30,
             job: JobId(30),
             task: None,
             name: "a%j",
@@ -94,11 +97,12 @@ mod tests {
             node: 0,
             rank: 0,
         };
-        let step = FileNames { task: Some(TaskId(3)), step: Some(2), node: 1, rank: 5, ..script };
+        let step =
+            FileNames { id: 1 << 30, task: Some(TaskId(3)), step: Some(2), node: 1, rank: 5, ..script };
         for (pattern, names, path) in [
             ("e.%4j.%x.%J.%s.%t.%q", script, "e.0030.a%j.30.batch.0.%q"),
             ("%u/%N/%a/$HOME/100%%/%", script, "ada/n1/4294967294/$HOME/100%/%"),
-            ("%A_%3a.%J.%n.%99t", step, "30_003.100003000003.2.1.0000000005"),
+            ("%A_%3a.%J.%n.%99t", step, "30_003.1073741824.2.1.0000000005"),
             ("a\\%j\\\\b", script, "a%j\\b"),
         ] {
             assert_eq!(file_name(pattern, &names), path);

@@ -8,6 +8,9 @@ pub const TESTS: &[(&str, fn())] = &[
     ("slurm_views::a_cancelled_task_shows_without_a_master", a_cancelled_task_shows_without_a_master),
     ("slurm_views::a_drained_node_takes_no_job", a_drained_node_takes_no_job),
     ("slurm_views::wrong_input_is_refused_by_name", wrong_input_is_refused_by_name),
+    ("slurm_views::steps_show_while_they_run_and_afterwards", steps_show_while_they_run_and_afterwards),
+    ("slurm_views::gpus_show_with_their_types", gpus_show_with_their_types),
+    ("slurm_views::qos_and_reservation_select_jobs", qos_and_reservation_select_jobs),
 ];
 
 #[track_caller]
@@ -76,8 +79,13 @@ fn a_cancelled_task_shows_without_a_master() {
     assert_eq!(run(&c, "sacct -nP -j 1 -o JobID,State"), rows);
     assert_eq!(
         run(&c, "squeue -h -t all -j 1_2,1_3 -S i -o %i:%A:%t"),
-        "1_2:100000100002:PD\n1_3:100000100003:CA\n"
+        "1_2:1073741826:PD\n1_3:1073741827:CA\n"
     );
+    for numbers in ["1073741826,1073741827", "100000100002,100000100003"] {
+        assert_eq!(run(&c, &format!("sacct -nP -o JobID -j {numbers}")), "1_2\n1_3\n");
+    }
+    run(&c, "scancel 1073741824 100000100001");
+    assert_eq!(run(&c, "squeue -ho %K"), "2%2\n");
 }
 
 fn a_drained_node_takes_no_job() {
@@ -119,7 +127,11 @@ fn wrong_input_is_refused_by_name() {
         ("squeue -j 99", "slurm_load_jobs error: Invalid job id specified"),
         ("squeue -j 1_[1-99999999999]", "Invalid job id"),
         ("squeue -t nosuch", "nosuch"),
-        ("squeue --steps", "--steps"),
+        ("squeue -s 1.x", "1.x"),
+        ("sstat", "any jobs"),
+        ("sstat -j 1 -o State", "State"),
+        ("seff 1.0", "1.0"),
+        ("scontrol -Q show step 1.x", "1.x"),
         ("squeue -o %99999999999j", "up to 10000"),
         ("squeue -w n[1-99999999999]", "more than 65536 hosts"),
         ("squeue -M other", "other"),
@@ -137,4 +149,78 @@ fn wrong_input_is_refused_by_name() {
     }
     assert_eq!(run(&c, "squeue -h --jobs=99,99"), "");
     assert_eq!(run(&c, "scontrol show job"), "No jobs in the system\n");
+}
+
+fn steps_show_while_they_run_and_afterwards() {
+    let c = Cluster::stock(2);
+    let script = "srun -J first sh -c 'exit 3'; srun -J second sh -c 'until [ -e go ]; do sleep 0.05; done'";
+    ask(&c, &["sbatch", "-J", "job", "-n", "2", "--mem", "200", "--wrap", script]);
+    wait_for(&c, "squeue -hs -o %i:%j:%A:%N", "1.1:second:2:node1\n1.batch:batch:1:node1\n");
+    assert_eq!(run(&c, "squeue -h -s 1.batch -o %i"), "1.batch\n");
+    assert_eq!(run(&c, "sstat -nP -j 1 -o JobID,NTasks"), "1.1|2\n");
+    assert_eq!(run(&c, "sstat -naP -j 1 -o JobID"), "1.batch\n1.1\n");
+    assert!(run(&c, "scontrol -o show step 1.1").contains(" Tasks=2 Name=second "));
+    assert!(run(&c, "seff 1").contains("State: RUNNING\nNodes: 1\nCores per node: 2\n"));
+    c.script("go", "");
+    let rows =
+        "1|job|COMPLETED|0:0\n1.batch|batch|COMPLETED|0:0\n1.0|first|FAILED|3:0\n1.1|second|COMPLETED|0:0\n";
+    wait_for(&c, "sacct -nP -j 1 -o JobID,JobName,State,ExitCode", rows);
+    assert_eq!(run(&c, "sacct -nP -j 1.0 -o JobID,NTasks,MaxRSSNode"), "1.0|2|node1\n");
+    assert_eq!(run(&c, "sacct -nXP -j 1 -o DerivedExitCode"), "3:0\n");
+    assert!(run(&c, "sacct -nXP -j 1 -o SubmitLine").starts_with("sbatch -J job "));
+    let shown = run(&c, "seff 1");
+    assert!(shown.contains("State: COMPLETED (exit code 0)\n") && shown.contains(" of 200.00 MB"), "{shown}");
+    assert_eq!(run(&c, "squeue -hs"), "");
+    assert_eq!(c.say(&["sstat", "-j", "1"]).err, "sstat: error: No steps running for job 1\n");
+    assert_eq!(c.say(&["seff", "99"]).code, 2);
+}
+
+fn gpus_show_with_their_types() {
+    let mut c = Cluster::new(1);
+    c.configure(
+        "hosts.toml",
+        "[[host]]\nname = 'node1'\ngpus = [{ type = 't4' }, { type = 'a100' }, { type = 'a100' }]\n",
+    );
+    c.start_master();
+    c.start_agent();
+    wait_for(&c, "sinfo -ho %t:%G", "idle:gpu:t4:1,gpu:a100:2\n");
+    let script = "until [ -e go ]; do sleep 0.05; done";
+    ask(&c, &["sbatch", "--gres=gpu:a100:2", "--mem=100", "-t", "10", "--wrap", script]);
+    wait_for(&c, "squeue -ho %t:%b", "R:gres:gpu:a100:2\n");
+    assert_eq!(run(&c, "sinfo -hO GresUsed:"), "gpu:t4:0(IDX:N/A),gpu:a100:2(IDX:1-2)\n");
+    assert!(run(&c, "scontrol -do show job 1").contains(" Mem=100 GRES=gpu:a100:2(IDX:1-2) "));
+    assert!(!run(&c, "scontrol -o show job 1").contains(" GRES="));
+    assert!(run(&c, "qhost -F gpu_types").contains("hl:gpu_types=a100:2,t4:1\n"));
+    run(&c, "sbatch --wrap true");
+    wait_for(&c, "squeue -h --start -o %i:%r:%Y", "2:Resources:node1\n");
+    assert_eq!(run(&c, "squeue -hj 2 -o %S"), run(&c, "squeue -hj 1 -o %e"));
+    c.script("go", "");
+    let resources = "COMPLETED|billing=1,cpu=1,gres/gpu:a100=2,gres/gpu=2,mem=100M,node=1\n";
+    wait_for(&c, "sacct -nXP -j 1 -o State,AllocTRES", resources);
+}
+
+fn qos_and_reservation_select_jobs() {
+    let c = Cluster::new(1);
+    let user = files::users::me().unwrap().name;
+    c.configure("scheduler.toml", "cluster_name = 'lab'\n");
+    c.configure("users.toml", "[[qos]]\nname = 'high'\n");
+    let times = "start = 2020-01-01T00:00:00Z\nend = 2099-01-01T00:00:00Z";
+    let reservation =
+        format!("[[reservation]]\nname = 'course'\n{times}\nhosts = ['n1']\nusers = ['{user}']\n");
+    c.configure("queues.toml", &format!("[[queue]]\nname = 'all.q'\n{reservation}"));
+    (0..3).for_each(|_| _ = run(&c, "sbatch -H --wrap true"));
+    run(&c, "scontrol update JobId=1 QOS=high");
+    run(&c, "scontrol update JobId=2 Reservation=course");
+    assert_eq!(run(&c, "squeue -M lab -hq high -o %i:%q"), "1:high\n");
+    assert_eq!(run(&c, "squeue -hR course -o %i:%v"), "2:course\n");
+    assert_eq!(c.say(&["squeue", "-M", "brickyard"]).code, 1);
+    assert!(run(&c, "qstat -j 1").lines().any(|line| line.split_whitespace().eq(["qos:", "high"])));
+    assert!(run(&c, "sinfo -hT").split_whitespace().take(2).eq(["course", "ACTIVE"]));
+    run(&c, "scancel -q high");
+    run(&c, "scancel -R course");
+    assert_eq!(run(&c, "squeue -ho %i"), "3\n");
+    assert_eq!(
+        run(&c, "sacct -nP -o QOS,Reservation,Cluster"),
+        "high||lab\nnormal|course|lab\nnormal||lab\n"
+    );
 }

@@ -1,10 +1,15 @@
 //! How Slurm's commands name a job, some of its tasks, or a step.
 
+use std::collections::BTreeSet;
+
 use plan::config::resources::whole;
 use plan::ids::plain_number;
 use plan::slurm::{TASK_NUMBER_MAX, split_raw_id};
-use plan::{JobId, Ranges};
-use queue::lists;
+use plan::{JobId, Queue, Ranges, TaskId};
+use queue::view::View;
+use queue::{accounting, lists};
+
+use crate::Failure;
 
 /// A job on a command line.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,7 +33,8 @@ fn task_list(list: &str) -> Option<Ranges> {
 }
 
 impl JobRef {
-    /// Reads `12`, `12_3`, `12_[1-3,7]`, `12_*` or the own number of a task, each with or without `.STEP`.
+    /// Reads `12`, `12_3`, `12_[1-3,7]`, `12_*` or the own number of a task, each with or without `.STEP`. An own number
+    /// below 2^31 stays in `job` until the reference is resolved.
     pub fn parse(word: &str) -> Option<JobRef> {
         let (word, step) = word.split_once('.').map_or((word, None), |(word, step)| (word, Some(step)));
         if step.is_some_and(|step| step.parse::<u32>().is_err() && !["batch", "extern"].contains(&step)) {
@@ -43,6 +49,26 @@ impl JobRef {
             (None, None) => Some(Ranges::from_iter([whole(tasks)?])),
         };
         Some(JobRef { job, tasks, step: step.map(str::to_owned) })
+    }
+
+    fn with_task(self, found: Option<(JobId, TaskId)>) -> JobRef {
+        match found.filter(|_| self.tasks.is_none()) {
+            Some((job, task)) => JobRef { job, tasks: Some(Ranges::from_iter([task.0])), ..self },
+            None => self,
+        }
+    }
+
+    /// Replaces the own number of a task by its job and task, if the queue remembers the job.
+    pub fn resolve_live(self, queue: &Queue) -> JobRef {
+        let (job, task) = queue.find_raw_id(self.job.0);
+        self.with_task(task.map(|task| (job, task)))
+    }
+
+    /// As [`JobRef::resolve_live`], but it also searches the accounting for the tasks that have ended since `since_s`.
+    pub fn resolve_all(all: &[JobRef], view: &View, since_s: i64) -> Result<Vec<JobRef>, Failure> {
+        let numbers: BTreeSet<u64> = all.iter().map(|one| one.job.0).collect();
+        let found = accounting::find_tasks(&view.layout, &view.queue, &view.lines, numbers, since_s)?;
+        Ok(all.iter().map(|one| one.clone().with_task(found.get(&one.job.0).copied())).collect())
     }
 
     /// The entries of a list. Blanks separate them, and so do commas outside brackets.

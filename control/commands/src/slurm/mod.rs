@@ -8,17 +8,21 @@
 mod accounts;
 mod allocation;
 mod control;
+pub(crate) mod import;
 mod job_ref;
 mod listing;
+mod reservations;
 mod sacct;
 mod salloc;
 mod sbatch;
 mod scancel;
 mod scontrol;
+mod seff;
 mod signals;
 mod sinfo;
 mod squeue;
 mod srun;
+mod sstat;
 pub(crate) mod submit;
 
 use std::ffi::OsString;
@@ -41,6 +45,8 @@ pub const COMMANDS: &[(&str, Main)] = &[
     // Listings.
     ("squeue", squeue::main),
     ("sacct", sacct::main),
+    ("sstat", sstat::main),
+    ("seff", seff::main),
     ("sinfo", sinfo::main),
     ("sacctmgr", accounts::sacctmgr),
     ("sshare", accounts::sshare),
@@ -55,10 +61,10 @@ pub(crate) const USAGE_ERROR: u8 = 255;
 pub(crate) fn finish(name: &str, result: Result<(), Failure>) -> ExitCode {
     warnings::release();
     let Err(Failure { text, code }) = result else { return ExitCode::SUCCESS };
-    for line in text.lines() {
-        // If standard error is closed, the exit code still reports the failure.
-        let _told = writeln!(std::io::stderr(), "{name}: error: {line}");
-    }
+    // One write keeps the lines of steps that run at once apart.
+    let lines: Vec<String> = text.lines().map(|line| format!("{name}: error: {line}\n")).collect();
+    // If standard error is closed, the exit code still reports the failure.
+    let _told = std::io::stderr().write_all(lines.concat().as_bytes());
     ExitCode::from(code)
 }
 

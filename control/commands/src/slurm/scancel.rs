@@ -3,19 +3,19 @@
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use files::{host_list, names, users, version};
+use files::{host_list, names, users};
 use nix::sys::signal::Signal::SIGKILL;
 use plan::config::queues::signal_number;
-use plan::slurm::{QOS, Reach, Signal};
+use plan::slurm::{Reach, Signal};
 use plan::{Command, Job, JobId, Ranges, Refusal, Run, admission};
 use queue::lists::list;
 use queue::view::View;
 
 use super::JobRef;
 use super::control::words_for;
+use super::listing::check_clusters;
 use crate::job_command::Changes;
 use crate::options::getopt::{self, Given, Known, Takes};
-use crate::options::slurm::check_clusters;
 use crate::{Failure, Output};
 
 const HELP: &str = "\
@@ -28,6 +28,8 @@ among all that you may cancel.
   -n, --name NAME
   -p, --partition QUEUE
   -A, --account PROJECT
+  -q, --qos NAME
+  -R, --reservation NAME
   -t, --state PENDING|RUNNING|SUSPENDED
   -w, --nodelist HOSTS
   --wckey TEXT
@@ -62,6 +64,20 @@ const OPTIONS: &[Known] = &[
     ("wckey", None, Takes::Value),
 ];
 
+/// The variables that stand in for options.
+const VARIABLES: [(&str, &str); 10] = [
+    ("account", "SCANCEL_ACCOUNT"),
+    ("batch", "SCANCEL_BATCH"),
+    ("full", "SCANCEL_FULL"),
+    ("interactive", "SCANCEL_INTERACTIVE"),
+    ("name", "SCANCEL_NAME"),
+    ("partition", "SCANCEL_PARTITION"),
+    ("qos", "SCANCEL_QOS"),
+    ("state", "SCANCEL_STATE"),
+    ("user", "SCANCEL_USER"),
+    ("wckey", "SCANCEL_WCKEY"),
+];
+
 /// Runs `scancel` with the arguments behind its name.
 pub(crate) fn main(args: Vec<OsString>) -> ExitCode {
     super::run("scancel", args, HELP, scancel)
@@ -82,6 +98,7 @@ struct Filter {
     account: Option<String>,
     wckey: Option<String>,
     qos: Option<String>,
+    reservation: Option<String>,
     queues: Option<Vec<String>>,
     hosts: Option<Vec<String>>,
     phase: Option<Phase>,
@@ -92,6 +109,7 @@ struct Args {
     filter: Filter,
     signal: Option<i32>,
     reach: Option<Reach>,
+    clusters: Option<String>,
     is_quiet: bool,
     is_verbose: bool,
 }
@@ -103,6 +121,17 @@ fn phase(name: &str) -> Result<Phase, Failure> {
         "S" | "SUSPENDED" => Ok(Phase::Suspended),
         _ => Err(Failure::new(format!("--state takes PENDING, RUNNING or SUSPENDED, not {name:?}"))),
     }
+}
+
+/// The options that the environment gives. A switch needs the value `true` or `T`.
+fn of_variables() -> Vec<Given> {
+    let given = |(option, variable): (&'static str, &str)| {
+        let value = std::env::var(variable).ok().filter(|value| !value.is_empty())?;
+        let is_switch = ["batch", "full", "interactive"].contains(&option);
+        let is_on = ["true", "t"].iter().any(|on| on.eq_ignore_ascii_case(&value));
+        (!is_switch || is_on).then_some((option, value))
+    };
+    VARIABLES.into_iter().filter_map(given).collect()
 }
 
 fn read(given: Vec<Given>) -> Result<Args, Failure> {
@@ -119,6 +148,7 @@ fn read(given: Vec<Given>) -> Result<Args, Failure> {
             "account" => filter.account = Some(value),
             "wckey" => filter.wckey = Some(value),
             "qos" => filter.qos = Some(value),
+            "reservation" => filter.reservation = Some(value),
             "partition" => filter.queues = Some(list(&value)),
             "nodelist" => filter.hosts = Some(host_list::expand(&value)?),
             "state" => filter.phase = Some(phase(&value)?),
@@ -130,7 +160,8 @@ fn read(given: Vec<Given>) -> Result<Args, Failure> {
             "full" => args.reach = Some(Reach::All),
             "quiet" => args.is_quiet = true,
             "verbose" => args.is_verbose = true,
-            "clusters" | "cluster" => check_clusters(&value).map_err(Failure::new)?,
+            "clusters" | "cluster" => args.clusters = Some(value),
+            // Every request goes through the master.
             "ctld" => {}
             _ => return Err(Failure::new(format!("--{name} cannot be honoured"))),
         }
@@ -139,6 +170,11 @@ fn read(given: Vec<Given>) -> Result<Args, Failure> {
 }
 
 impl Filter {
+    fn wants_class(&self, qos: &str, reservation: Option<&str>) -> bool {
+        self.qos.as_ref().is_none_or(|wanted| wanted == qos)
+            && self.reservation.as_deref().is_none_or(|wanted| Some(wanted) == reservation)
+    }
+
     fn wants_run(&self, view: &View, run: &Run) -> bool {
         let is_suspended = run.suspension_asked || run.suspension.is_some();
         let queue = view.settings.queue_name(run.allocation.queue());
@@ -146,6 +182,7 @@ impl Filter {
         self.phase.is_none_or(|phase| phase == if is_suspended { Phase::Suspended } else { Phase::Running })
             && self.queues.as_ref().is_none_or(|queues| queues.iter().any(|wanted| wanted == queue))
             && self.hosts.as_ref().is_none_or(|hosts| hosts.iter().any(is_on))
+            && self.wants_class(run.allocation.qos_name(), run.allocation.reservation.as_deref())
     }
 
     /// A job that names no queue belongs to the first one.
@@ -163,6 +200,10 @@ impl Filter {
         self.phase.is_none_or(|phase| phase == Phase::Pending)
             && self.hosts.is_none()
             && self.queues.as_ref().is_none_or(is_in)
+            && self.wants_class(
+                view.settings.qos_name(&job.new),
+                view.settings.reservation_name(&job.new.request),
+            )
     }
 
     /// Narrows some tasks of a job, or all of them. `None` if none is left.
@@ -172,14 +213,14 @@ impl Filter {
             (&self.name, Some(new.full_name())),
             (&self.account, new.slurm_account()),
             (&self.wckey, new.slurm.as_ref().map(|slurm| slurm.wckey.as_str())),
-            (&self.qos, Some(QOS)),
         ];
         let differs =
             |(wanted, own): (&Option<String>, Option<&str>)| wanted.is_some() && wanted.as_deref() != own;
         if self.uid.is_some_and(|uid| uid != new.uid) || texts.into_iter().any(differs) {
             return None;
         }
-        if self.phase.is_none() && self.queues.is_none() && self.hosts.is_none() {
+        let names_class = self.qos.is_some() || self.reservation.is_some();
+        if self.phase.is_none() && self.queues.is_none() && self.hosts.is_none() && !names_class {
             return Some(tasks);
         }
         let runs = job.runs.iter().filter(|(_, run)| self.wants_run(view, run));
@@ -209,15 +250,19 @@ impl Args {
 
 fn scancel(args: Vec<String>, _out: &mut Output) -> Result<(), Failure> {
     let (given, words) = getopt::parse(&[OPTIONS], args, false).map_err(Failure::new)?;
-    let (args, mut meant) = (read(given)?, Vec::new());
+    // A variable alone cancels nothing.
+    let selects_nothing = read(given.clone())?.filter == Filter::default();
+    let args = read([of_variables(), given].concat())?;
+    let mut meant = Vec::new();
     for word in words.iter().flat_map(|list| JobRef::split(list)) {
         let job = JobRef::parse(word).filter(|job| job.step.as_deref() != Some("extern"));
         meant.push((job.ok_or_else(|| Failure::new(format!("Invalid job id {word}")))?, Some(word)));
     }
-    if meant.is_empty() && (args.filter == Filter::default() || !words.is_empty()) {
+    if meant.is_empty() && (selects_nothing || !words.is_empty()) {
         return Err(Failure::new("No job identification provided"));
     }
     let (mut changes, mut complaints) = (Changes::begin()?, Vec::new());
+    args.clusters.iter().try_for_each(|list| check_clusters(list, &changes.view.settings))?;
     if meant.is_empty() {
         // Another user's jobs get a refusal only if that user is named.
         let is_meant = |job: &&Job| {
@@ -226,15 +271,15 @@ fn scancel(args: Vec<String>, _out: &mut Output) -> Result<(), Failure> {
         let whole = |job: JobId| (JobRef { job, tasks: None, step: None }, None);
         meant.extend(changes.view.queue.jobs.values().filter(is_meant).map(|job| whole(job.new.id)));
     }
-    let (mut has_failed, mut has_signals) = (false, false);
-    for (JobRef { job: id, tasks, step }, word) in meant {
+    let mut has_failed = false;
+    for (named, word) in meant {
+        let JobRef { job: id, tasks, step } = named.resolve_live(&changes.view.queue);
         let job = changes.view.queue.jobs.get(&id);
         let selected = job.map_or(Some(None), |job| args.filter.select(&changes.view, job, tasks));
         let Some(tasks) = selected else { continue };
         let command =
             args.command(JobRef { job: id, tasks, step }, job.is_some_and(|job| job.new.slurm.is_some()));
         let is_signal = matches!(command, Command::Signal { .. });
-        has_signals |= is_signal;
         let Err(refusal) = changes.attempt(command) else { continue };
         let is_denied = refusal == Refusal::NotPermitted;
         let is_failure = is_denied || (is_signal && word.is_some() && !args.is_quiet);
@@ -244,9 +289,6 @@ fn scancel(args: Vec<String>, _out: &mut Output) -> Result<(), Failure> {
                 .push(format!("Kill job error on job id {name}: {}", words_for(&changes.view, id, refusal)));
         }
         has_failed |= is_failure;
-    }
-    if has_signals {
-        version::require(changes.view.layout.root(), version::SCHEDULER, "a signal to a job")?;
     }
     changes.hand_in()?;
     if complaints.is_empty() {

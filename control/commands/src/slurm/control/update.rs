@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use files::clock::now_ms;
-use files::{users, version};
-use plan::config::resources::{RESERVE_MEMORY, Value};
+use files::users;
+use plan::config::resources::{QOS, RESERVATION, RESERVE_MEMORY, Value};
 use plan::config::settings::Settings;
-use plan::slurm::{NO_ACCOUNT, QOS, clean_name};
-use plan::{Command, NewJob, Ranges, Refusal, RunKey};
+use plan::slurm::{NO_ACCOUNT, clean_name};
+use plan::{Command, NewJob, Ranges, Refusal, Request, RunKey};
+use queue::formats::fit_to_cluster;
 use queue::lists::list;
 use queue::view::View;
 
@@ -15,10 +16,10 @@ use super::each;
 use crate::options::dependency;
 use crate::options::slurm::{begin, bytes, mail_occasions, mails_each_task, priority, time_limit};
 use crate::slurm::submit::project_of;
-use crate::{Failure, outcomes, view};
+use crate::{Failure, outcomes, view, warn};
 
 /// The keys. Of several that begin alike, an abbreviation means the first.
-const KEYS: [&str; 23] = [
+const KEYS: [&str; 24] = [
     "JobId",
     "JobName",
     "Name",
@@ -36,6 +37,7 @@ const KEYS: [&str; 23] = [
     "Partition",
     "QOS",
     "Requeue",
+    "ReservationName",
     "StdErr",
     "StdIn",
     "StdOut",
@@ -74,6 +76,15 @@ fn set_amount(new: &mut NewJob, name: &str, amount: u64, settings: &Settings) ->
     Ok(())
 }
 
+/// The request without its `-l qos` or `-l reservation`, unless the site has a resource of that name.
+fn without_name<'a>(new: &'a mut NewJob, name: &str, settings: &Settings) -> &'a mut Request {
+    let request = Arc::make_mut(&mut new.request);
+    if !settings.resources.contains_key(name) {
+        request.hard.remove(name);
+    }
+    request
+}
+
 fn set(new: &mut NewJob, key: &str, value: &str, settings: &Settings) -> Result<(), String> {
     let (wrong, text) = (|| format!("Invalid {key} value: {value}"), value.to_owned());
     match (key, &mut new.slurm) {
@@ -88,6 +99,9 @@ fn set(new: &mut NewJob, key: &str, value: &str, settings: &Settings) -> Result<
         ("Account", _) => {
             (new.account, Arc::make_mut(&mut new.request).project) = (text, project_of(value, settings))
         }
+        ("ArrayTaskThrottle", _) if new.array.is_none() => {
+            warn("ArrayTaskThrottle has no effect: the job is no array")
+        }
         ("ArrayTaskThrottle", _) => new.task_limit = value.parse().map_err(|_| wrong())?,
         ("Dependency", _) => {
             let (cancels, until_ms) = (new.waits.conditions.cancels, new.waits.until_ms);
@@ -100,12 +114,16 @@ fn set(new: &mut NewJob, key: &str, value: &str, settings: &Settings) -> Result<
         }
         ("MailType", slurm) => {
             slurm.iter_mut().for_each(|slurm| slurm.mails_each_task = mails_each_task(value));
-            new.notes.mail_at = mail_occasions(value, &mut Vec::new())?;
+            let mut warnings = Vec::new();
+            new.notes.mail_at = mail_occasions(value, &mut warnings)?;
+            warnings.iter().for_each(|text| warn(text));
         }
         ("MailUser", _) => new.notes.mail_to = list(value),
-        ("MinMemoryNode" | "MinMemoryCPU", _) => {
+        ("MinMemoryNode" | "MinMemoryCPU", slurm) => {
+            slurm.iter_mut().for_each(|slurm| _ = slurm.options.remove("mem-per-gpu"));
             let amount = bytes(value).filter(|amount| *amount > 0).ok_or_else(wrong)?;
             let request = Arc::make_mut(&mut new.request);
+            request.gpus.iter_mut().for_each(|gpus| gpus.bytes_per_gpu = None);
             request.hard.retain(|name, _| !RESERVE_MEMORY.contains(&name.as_str()));
             request.per_host.retain(|name| !RESERVE_MEMORY.contains(&name.as_str()));
             request.per_host.extend((key == "MinMemoryNode").then(|| "h_vmem".to_owned()));
@@ -113,7 +131,14 @@ fn set(new: &mut NewJob, key: &str, value: &str, settings: &Settings) -> Result<
         }
         ("Nice", _) => new.priority = priority(value)?,
         ("Partition", _) if !list(value).is_empty() => Arc::make_mut(&mut new.request).queues = list(value),
-        ("QOS", _) if value == QOS => {}
+        ("QOS", _) if value.is_empty() || settings.qos.contains_key(value) => {
+            without_name(new, QOS, settings).qos = Some(text).filter(|name| !name.is_empty());
+        }
+        ("QOS", _) => return Err("Invalid qos specification".into()),
+        ("ReservationName", _) if value.is_empty() || settings.booking(value).is_some() => {
+            without_name(new, RESERVATION, settings).reservation = Some(text).filter(|name| !name.is_empty());
+        }
+        ("ReservationName", _) => return Err("Requested reservation is invalid".into()),
         ("Requeue", _) if ["0", "1"].contains(&value) => new.rerun = Some(value == "1"),
         ("StdErr", _) => {
             let overrides = new.overrides.get_or_insert_default();
@@ -181,14 +206,8 @@ pub(crate) fn update(pairs: &[(String, String)]) -> Result<(), Failure> {
             }
         }
         check(&changes.view, &job.new, &mut new).map_err(|failure| Refusal::Invalid(failure.text))?;
-        if !commands.is_empty() {
-            let allowed = version::require(
-                changes.view.layout.root(),
-                version::SCHEDULER,
-                "a new time limit for a run",
-            );
-            allowed.map_err(|error| Refusal::Invalid(error.to_string()))?;
-        }
+        fit_to_cluster(&changes.view.layout, &mut new)
+            .map_err(|error| Refusal::Invalid(error.to_string()))?;
         commands.push(Command::Alter(Box::new(new)));
         // All or nothing.
         let View { queue, settings, .. } = &changes.view;
@@ -222,9 +241,12 @@ mod tests {
             [Some(840), Some(2 << 20), None]
         );
         assert!(new.request.is_exclusive() && new.request.per_host.contains("h_vmem"));
-        for (key, value) in [("TimeLimit", "-99"), ("QOS", "high"), ("WorkDir", "relative"), ("Requeue", "2")]
-        {
+        for (key, value) in [("TimeLimit", "-99"), ("WorkDir", "relative"), ("Requeue", "2")] {
             assert!(set(&mut new, key, value, &bench.settings).unwrap_err().contains(key));
         }
+        set(&mut new, "QOS", "normal", &bench.settings).unwrap();
+        assert_eq!(new.request.qos.as_deref(), Some("normal"));
+        assert_eq!(set(&mut new, "QOS", "high", &bench.settings).unwrap_err(), "Invalid qos specification");
+        assert!(set(&mut new, "ReservationName", "x", &bench.settings).unwrap_err().contains("reservation"));
     }
 }

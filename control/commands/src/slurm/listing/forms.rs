@@ -2,6 +2,7 @@
 
 use plan::Ranges;
 use queue::local_time;
+use queue::rows::number_list;
 
 /// What Slurm prints for a text that is not set.
 pub(crate) const NULL: &str = "(null)";
@@ -28,10 +29,10 @@ pub(crate) fn short_duration(seconds: u64) -> String {
 }
 
 /// CPU time, which has milliseconds below an hour.
-pub(crate) fn cpu_time(seconds: f64) -> String {
-    match (seconds * 1e3) as u64 {
-        ms @ 1..3_600_000 => format!("{:02}:{:02}.{:03}", ms / 60_000, ms / 1000 % 60, ms % 1000),
-        ms => long_duration(ms / 1000),
+pub(crate) fn cpu_time(ms: u64) -> String {
+    match ms {
+        1..3_600_000 => format!("{:02}:{:02}.{:03}", ms / 60_000, ms / 1000 % 60, ms % 1000),
+        _ => long_duration(ms / 1000),
     }
 }
 
@@ -68,6 +69,15 @@ impl Units {
         self.show(bytes.div_ceil(1 << 10), 0)
     }
 
+    /// Bytes that were read or written, which Slurm prints in MiB.
+    pub fn disk(self, bytes: u64) -> String {
+        match self {
+            Units::Fixed(_) => self.kib(bytes),
+            _ if bytes == 0 => "0".into(),
+            _ => format!("{:.2}M", bytes as f64 / f64::from(1 << 20)),
+        }
+    }
+
     fn show(self, amount: u64, own: usize) -> String {
         let in_unit = |unit: usize| amount as f64 * 1024f64.powi(own as i32 - unit as i32);
         let unit = match self {
@@ -97,12 +107,7 @@ pub(crate) fn task_list(tasks: &Ranges, limit: u32) -> String {
         {
             format!("{first}-{last}:{}", second - first)
         }
-        _ => {
-            let span = |(first, last): &(u64, u64)| {
-                if first == last { first.to_string() } else { format!("{first}-{last}") }
-            };
-            spans.iter().map(span).collect::<Vec<_>>().join(",")
-        }
+        _ => number_list(tasks),
     };
     if limit == 0 { list } else { format!("{list}%{limit}") }
 }
@@ -116,7 +121,7 @@ mod tests {
         assert_eq!([0, 300, 5400, 183_840].map(short_duration), ["0:00", "5:00", "1:30:00", "2-03:04:00"]);
         assert_eq!([0, 300, 86_400].map(long_duration), ["00:00:00", "00:05:00", "1-00:00:00"]);
         assert_eq!(
-            [0.0, 0.0035, 61.5, 3600.0].map(cpu_time),
+            [0, 3, 61_500, 3_600_000].map(cpu_time),
             ["00:00:00", "00:00.003", "01:01.500", "01:00:00"]
         );
     }

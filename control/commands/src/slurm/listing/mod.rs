@@ -3,6 +3,7 @@
 //! | module | job |
 //! |---|---|
 //! | [`jobs`] | the queue and the accounting as Slurm's jobs |
+//! | [`steps`] | the script and the calls of `srun` as a job's steps |
 //! | [`nodes`] | hosts and queues as nodes and partitions |
 //! | [`table`] | the formats of `-o` and `-O`, and sorting |
 //! | [`forms`] | durations, sizes and lists of tasks as Slurm prints them |
@@ -10,6 +11,7 @@
 pub(super) mod forms;
 pub(super) mod jobs;
 pub(super) mod nodes;
+pub(super) mod steps;
 pub(super) mod table;
 
 use std::collections::BTreeSet;
@@ -17,14 +19,16 @@ use std::io::Write;
 use std::time::Duration;
 
 use files::clock::now_ms;
-use files::users;
+use files::names::{self, HostNames};
+use files::{host_list, users};
 use plan::config::resources::whole;
-use plan::slurm::CLUSTER;
+use plan::config::settings::Settings;
 use queue::local_time;
+use queue::view::View;
 
 use crate::options::getopt::{self, Given, Known};
-use crate::options::slurm::check_clusters;
-use crate::{Failure, Output};
+use crate::{Failure, Output, find, view, warn};
+use table::{Field, Table};
 
 /// A command line.
 #[derive(Debug, Default)]
@@ -39,6 +43,19 @@ pub(super) fn entries(list: &str) -> impl Iterator<Item = &str> {
     list.split(',').filter(|entry| !entry.is_empty())
 }
 
+/// Refuses a `--clusters` that does not mean this one.
+pub(crate) fn check_clusters(list: &str, settings: &Settings) -> Result<(), Failure> {
+    let own = settings.cluster_name();
+    let is_own = |name: &str| name.eq_ignore_ascii_case(own) || name.eq_ignore_ascii_case("all");
+    if !entries(list).any(is_own) {
+        return Err(Failure::new(format!("--clusters={list} cannot be honoured: the only cluster is {own}")));
+    }
+    for other in entries(list).filter(|name| !is_own(name)) {
+        warn(&format!("there is no cluster {other:?}: the only one is {own}"));
+    }
+    Ok(())
+}
+
 impl Arguments {
     /// `variables` names the environment variables that stand in for missing options.
     pub fn parse(
@@ -51,6 +68,9 @@ impl Arguments {
             let is_missing = given.iter().all(|(name, _)| name != option);
             let value = std::env::var(variable).ok().filter(|value| is_missing && !value.is_empty());
             given.splice(0..0, value.map(|value| (*option, value)));
+        }
+        if given.iter().any(|(name, _)| *name == "verbose") {
+            warn("--verbose has no effect");
         }
         Ok(Arguments { given, words })
     }
@@ -83,18 +103,41 @@ impl Arguments {
         self.values(options).into_iter().flat_map(entries).collect()
     }
 
+    /// The hosts of all values of an option. As in Slurm, `localhost` also means this host.
+    pub fn hosts(&self, option: &str) -> Result<HostNames, Failure> {
+        let mut hosts = host_list::expand_all(self.values(&[option]))?;
+        if hosts.iter().any(|host| host == "localhost") {
+            hosts.push(names::hostname());
+        }
+        Ok(hosts.into_iter().collect())
+    }
+
+    /// The format of `-o` or `-O`, or else the one of `letters`.
+    pub fn table<'f, R>(&self, letters: &str, fields: &'f [Field<R>]) -> Result<Table<'f, R>, Failure> {
+        match self.last_of(&["format", "Format"]) {
+            Some(("Format", format)) => Table::of_names(format, fields),
+            Some((_, format)) => Table::of_letters(format, fields),
+            None => Table::of_letters(letters, fields),
+        }
+    }
+
     /// Refuses `--clusters` unless it means this cluster.
     pub fn check_clusters(&self) -> Result<(), Failure> {
-        self.value("clusters").map_or(Ok(()), check_clusters).map_err(Failure::new)
+        self.value("clusters").map_or(Ok(()), |list| check_clusters(list, &view::settings(&find::layout()?)?))
+    }
+
+    /// Reads the cluster, unless `--clusters` means another.
+    pub fn view(&self) -> Result<View, Failure> {
+        self.check_clusters()?;
+        view::load(find::layout()?)
     }
 
     /// Prints a listing of `squeue` or `sinfo` once, or for ever with `--iterate`. `list` learns whether it is the last.
     pub fn repeat(
         &self,
         out: &mut Output,
-        mut list: impl FnMut(&mut Output, bool) -> Result<(), Failure>,
+        mut list: impl FnMut(&mut Output, View, bool) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
-        self.check_clusters()?;
         let seconds = |text: &str| {
             whole(text)
                 .filter(|seconds| *seconds > 0)
@@ -102,13 +145,14 @@ impl Arguments {
         };
         let pause_s = self.value("iterate").map(seconds).transpose()?;
         loop {
+            let view = self.view()?;
             if !self.has("noheader") && (pause_s.is_some() || self.has("long")) {
                 writeln!(out, "{}", local_time::stamp(now_ms() / 1000))?;
             }
             if !self.has("noheader") && self.has("clusters") {
-                writeln!(out, "CLUSTER: {CLUSTER}")?;
+                writeln!(out, "CLUSTER: {}", view.settings.cluster_name())?;
             }
-            list(out, pause_s.is_none())?;
+            list(out, view, pause_s.is_none())?;
             let Some(pause_s) = pause_s else { return Ok(()) };
             writeln!(out)?;
             out.flush()?;

@@ -4,12 +4,18 @@
 
 use std::collections::BTreeMap;
 
+use files::clock::now_ms;
 use files::host_list;
+use plan::Ranges;
 use plan::allocation::{Drain, MEMORY};
 use plan::config::queues::{InitialState, QueueConfig};
-use plan::config::resources::{Kind, Value};
+use plan::config::reservations::Booking;
+use plan::config::resources::{Kind, Resource, Value};
+use plan::config::settings::Settings;
+use plan::hardware::{self, Gpu};
 use plan::planner::{self, Groups, InstanceView};
 use queue::message::HostStatus;
+use queue::rows::number_list;
 use queue::view::View;
 
 use crate::Failure;
@@ -42,6 +48,8 @@ pub(crate) struct NodeState {
     /// It takes no new jobs.
     pub is_drained: bool,
     pub in_maintenance: bool,
+    /// It is in a reservation that has begun.
+    pub is_reserved: bool,
     /// Why it is drained or down. Only a drain by `scontrol` has a user and a time.
     pub cause: Option<Drain>,
 }
@@ -62,6 +70,7 @@ impl NodeState {
             _ if self.is_drained => ("drain", "drained"),
             Usage::Down => ("down", "down"),
             Usage::Idle if self.in_maintenance => ("maint", "maint"),
+            Usage::Idle if self.is_reserved => ("resv", "reserved"),
             Usage::Idle => ("idle", "idle"),
             Usage::Allocated => ("alloc", "allocated"),
             Usage::Mixed => ("mix", "mixed"),
@@ -80,6 +89,7 @@ impl NodeState {
             (true, usage),
             (self.is_drained, "DRAIN"),
             (self.in_maintenance, "MAINTENANCE"),
+            (self.is_reserved, "RESERVED"),
             (self.usage == Usage::Down, "NOT_RESPONDING"),
         ];
         flags.into_iter().filter_map(|(is_set, name)| is_set.then_some(name)).collect::<Vec<_>>().join("+")
@@ -87,9 +97,50 @@ impl NodeState {
 
     /// What `sinfo` sorts by.
     pub fn order(&self) -> u32 {
-        let flags = [self.is_drained, self.usage == Usage::Down, self.in_maintenance];
+        let flags = [self.is_reserved, self.is_drained, self.usage == Usage::Down, self.in_maintenance];
         flags.into_iter().zip(3..).map(|(is_set, bit)| u32::from(is_set) << bit).sum::<u32>()
             + self.usage as u32
+    }
+}
+
+/// A counted consumable of a host, or its GPUs of one type.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Gres {
+    /// Such as `gpu` or `gpu:a100`.
+    pub name: String,
+    pub all: u64,
+    pub used: u64,
+    /// The numbers of the used ones, for GPUs that have a type.
+    pub used_numbers: Option<Ranges>,
+}
+
+/// The GPUs of a host by their types, in the order of the first of each. `used` has the numbers of those in use.
+pub(crate) fn gpus_by_kind(gpus: &[Gpu], used: &[u32]) -> Vec<Gres> {
+    let mut kinds: Vec<Gres> = Vec::new();
+    for (gpu, number) in gpus.iter().zip(0u32..) {
+        let name = if gpu.kind.is_empty() { Resource::GPU.to_owned() } else { format!("gpu:{}", gpu.kind) };
+        let place = kinds.iter().position(|known| known.name == name).unwrap_or(kinds.len());
+        if place == kinds.len() {
+            kinds.push(Gres { name, all: 0, used: 0, used_numbers: Some(Ranges::default()) });
+        }
+        let kind = &mut kinds[place];
+        kind.all += 1;
+        if used.contains(&number) {
+            kind.used += 1;
+            kind.used_numbers.get_or_insert_default().insert(number.into());
+        }
+    }
+    kinds
+}
+
+impl Gres {
+    /// Such as `gpu:a100:2(IDX:0-1)`.
+    pub fn used_text(&self) -> String {
+        let numbers = self.used_numbers.as_ref().map(|numbers| match numbers.is_empty() {
+            true => "(IDX:N/A)".to_owned(),
+            false => format!("(IDX:{})", number_list(numbers)),
+        });
+        format!("{}:{}{}", self.name, self.used, numbers.unwrap_or_default())
     }
 }
 
@@ -106,8 +157,7 @@ pub(crate) struct Node {
     pub used_memory_bytes: u64,
     /// Its boolean resources that are true.
     pub features: String,
-    /// The name, the amount and the used amount of each of its counted consumables.
-    pub gres: Vec<(String, u64, u64)>,
+    pub gres: Vec<Gres>,
     /// It is drained if it is in all its partitions.
     pub state: NodeState,
     /// Its state in each of its partitions, by their places in the settings.
@@ -117,7 +167,11 @@ pub(crate) struct Node {
 impl Node {
     /// Its sockets, cores for each socket and threads for each core. Their product is its CPUs, as in Slurm.
     pub fn topology(&self) -> (u32, u32, u32) {
-        let HostStatus { sockets, physical_cores, .. } = self.status;
+        let found = &self.status.hardware.topology;
+        let (sockets, physical_cores) = match found.is_empty() {
+            true => (self.status.sockets, self.status.physical_cores),
+            false => (found.sockets(), found.sockets() * found.cores_per_socket()),
+        };
         let (cores, threads) = (physical_cores / sockets.max(1), self.cpus / physical_cores.max(1));
         let product = sockets.saturating_mul(cores).saturating_mul(threads);
         if product == self.cpus && product > 0 { (sockets, cores, threads) } else { (self.cpus, 1, 1) }
@@ -125,13 +179,13 @@ impl Node {
 
     /// Such as `gpu:2`, with the used amounts or with all.
     pub fn gres_text(&self, is_used: bool) -> String {
-        let each =
-            self.gres.iter().map(|(name, all, used)| format!("{name}:{}", if is_used { used } else { all }));
-        each.collect::<Vec<_>>().join(",")
+        let text =
+            |gres: &Gres| if is_used { gres.used_text() } else { format!("{}:{}", gres.name, gres.all) };
+        self.gres.iter().map(text).collect::<Vec<_>>().join(",")
     }
 }
 
-fn state_in(view: &View, queue: &QueueConfig, instance: &InstanceView, usage: Usage) -> NodeState {
+fn state_in(view: &View, queue: &QueueConfig, instance: &InstanceView, open: &NodeState) -> NodeState {
     let (own, switches) = (&instance.state, view.queue.switches.get(&queue.name));
     let drain = switches.and_then(|switches| switches.of(&instance.host).drain);
     let closed = if own.disabled && !is_down(view, queue) {
@@ -144,13 +198,19 @@ fn state_in(view: &View, queue: &QueueConfig, instance: &InstanceView, usage: Us
         own.error.as_deref()
     };
     let is_drained = drain.is_some() || closed.is_some();
-    let reason = closed.or((usage == Usage::Down).then_some("Not responding"));
+    let reason = closed.or((open.usage == Usage::Down).then_some("Not responding"));
     let cause =
         drain.or_else(|| reason.map(|reason| Drain { reason: reason.to_owned(), ..Drain::default() }));
-    NodeState { usage, is_drained, in_maintenance: own.in_maintenance, cause }
+    NodeState { is_drained, in_maintenance: open.in_maintenance || own.in_maintenance, cause, ..open.clone() }
 }
 
-fn node(view: &View, (name, status): (String, HostStatus), instances: &[&InstanceView]) -> Node {
+fn node(
+    view: &View,
+    name: String,
+    status: HostStatus,
+    instances: &[&InstanceView],
+    used_gpus: &[u32],
+) -> Node {
     let (settings, config) = (&view.settings, view.settings.host(&name));
     let most = instances.iter().map(|instance| instance.slots).fold(status.slots, u32::max);
     let in_queues = instances.iter().map(|instance| instance.slots).reduce(u32::saturating_add);
@@ -166,12 +226,21 @@ fn node(view: &View, (name, status): (String, HostStatus), instances: &[&Instanc
         _ if used_cpus == cpus || instances.iter().all(is_taken) => Usage::Allocated,
         _ => Usage::Mixed,
     };
+    let now_ms = now_ms();
+    let has_it = |booking: &&Booking| booking.is_active(now_ms) && booking.has_host(settings, &name);
+    let booking = settings.reservations.iter().find(has_it);
+    let open = NodeState {
+        usage,
+        is_drained: false,
+        in_maintenance: booking.is_some_and(|booking| booking.maintenance),
+        is_reserved: booking.is_some(),
+        cause: None,
+    };
     let in_queue = |instance: &&InstanceView| {
         let queue = settings.queue_index(&instance.queue)?;
-        Some((queue, state_in(view, &settings.queues[queue], instance, usage)))
+        Some((queue, state_in(view, &settings.queues[queue], instance, &open)))
     };
     let partitions: BTreeMap<usize, NodeState> = instances.iter().filter_map(in_queue).collect();
-    let open = NodeState { usage, is_drained: false, in_maintenance: false, cause: None };
     let state = partitions.values().min_by_key(|state| state.is_drained).cloned().unwrap_or(open);
     let used = |resource: &str, all: u64| {
         let left = instances.first().and_then(|instance| instance.left_on_host.get(resource));
@@ -185,8 +254,15 @@ fn node(view: &View, (name, status): (String, HostStatus), instances: &[&Instanc
             .resources
             .get(name)
             .filter(|resource| resource.per.is_some() && resource.kind == Kind::Int)?;
-        value.amount().map(|all| (name.clone(), all, used(name, all)))
+        value.amount().map(|all| Gres { name: name.clone(), all, used: used(name, all), used_numbers: None })
     };
+    let mut gres: Vec<Gres> = resources().filter_map(counted).collect();
+    let gpus = hardware::gpus_of(config, &status.hardware, &settings.policy);
+    let has_kinds = gpus.iter().any(|gpu| !gpu.kind.is_empty());
+    if has_kinds || gres.iter().all(|gres| gres.name != Resource::GPU) {
+        gres.retain(|gres| gres.name != Resource::GPU);
+        gres.splice(0..0, gpus_by_kind(&gpus, used_gpus));
+    }
     let features =
         resources().filter(|(_, value)| **value == Value::Flag(true)).map(|(name, _)| name.as_str());
     Node {
@@ -196,7 +272,7 @@ fn node(view: &View, (name, status): (String, HostStatus), instances: &[&Instanc
         memory_bytes,
         used_memory_bytes: used(MEMORY, memory_bytes),
         features: features.collect::<Vec<_>>().join(","),
-        gres: resources().filter_map(counted).collect(),
+        gres,
         state,
         partitions,
         name,
@@ -211,17 +287,44 @@ pub(crate) fn load(view: &View) -> Result<Vec<Node>, Failure> {
     let mut by_host: BTreeMap<&str, Vec<&InstanceView>> = BTreeMap::new();
     instances.iter().for_each(|instance| by_host.entry(&instance.host).or_default().push(instance));
     let mut nodes = Vec::new();
-    for host in statuses {
-        let own = by_host.remove(host.0.as_str()).unwrap_or_default();
-        nodes.push(node(view, host, &own));
+    let mut used_gpus: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
+    for share in view.queue.running().flat_map(|job| job.runs.values()).flat_map(|run| &run.allocation.shares)
+    {
+        used_gpus.entry(&share.host).or_default().extend(share.gpus());
+    }
+    for (name, status) in statuses {
+        let own = by_host.remove(name.as_str()).unwrap_or_default();
+        let gpus = used_gpus.remove(name.as_str()).unwrap_or_default();
+        nodes.push(node(view, name, status, &own, &gpus));
     }
     nodes.sort_by(|one, other| host_list::sort_key(&one.name).cmp(&host_list::sort_key(&other.name)));
     nodes.iter_mut().enumerate().for_each(|(place, node)| node.place = place);
     Ok(nodes)
 }
 
+/// Whether the jobs of some QOS evict others, as Slurm's `PreemptMode`.
+pub(crate) fn preempt_mode(settings: &Settings) -> &'static str {
+    if settings.qos.values().any(|qos| !qos.preempt.is_empty()) { "REQUEUE" } else { "OFF" }
+}
+
 /// The node that a name means.
 pub(crate) fn find<'a>(nodes: &'a [Node], name: &str) -> Result<Option<&'a Node>, Failure> {
     let found = files::names::find_host(name, nodes.iter().map(|node| &node.name))?;
     Ok(nodes.iter().find(|node| Some(node.name.as_str()) == found))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gpus_are_counted_by_type_with_the_numbers_in_use() {
+        let gpus = ["a100", "t4", "a100", "a100", ""].map(|kind| Gpu { kind: kind.into(), ..Gpu::default() });
+        let kinds = gpus_by_kind(&gpus, &[0, 2, 3, 4, 9]);
+        assert_eq!(Vec::from_iter(kinds.iter().map(|kind| kind.all)), [3, 1, 1]);
+        assert_eq!(
+            Vec::from_iter(kinds.iter().map(Gres::used_text)),
+            ["gpu:a100:3(IDX:0,2-3)", "gpu:t4:0(IDX:N/A)", "gpu:1(IDX:4)"]
+        );
+    }
 }

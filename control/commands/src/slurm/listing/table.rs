@@ -205,31 +205,52 @@ impl<'f, R> Table<'f, R> {
     }
 }
 
-/// Sorts by the value of `--sort`, such as `P,t,-p`. Equal rows keep their order.
-pub(crate) fn sort<R>(rows: Vec<R>, keys: &str, fields: &[Field<R>]) -> Result<Vec<R>, Failure> {
-    let mut by = Vec::new();
-    for key in entries(keys) {
-        let name = key.trim_start_matches(['+', '-', '#']);
-        let is_meant =
-            |field: &&Field<R>| name.chars().eq([field.letter]) || field.name.eq_ignore_ascii_case(name);
-        let field = fields.iter().find(is_meant);
-        let field = field.ok_or_else(|| Failure::new(format!("Invalid sort specification: {key}")))?;
-        by.push((field.cell, key.starts_with('-')));
+struct Key<'f, R> {
+    field: &'f Field<R>,
+    is_descending: bool,
+}
+
+/// The value of `--sort`, such as `P,t,-p`.
+pub(crate) struct Order<'f, R>(Vec<Key<'f, R>>);
+
+impl<'f, R> Order<'f, R> {
+    pub fn parse(keys: &str, fields: &'f [Field<R>]) -> Result<Order<'f, R>, Failure> {
+        let mut by = Vec::new();
+        for key in entries(keys) {
+            let name = key.trim_start_matches(['+', '-', '#']);
+            let is_meant =
+                |field: &&Field<R>| name.chars().eq([field.letter]) || field.name.eq_ignore_ascii_case(name);
+            let field = fields.iter().find(is_meant);
+            let field = field.ok_or_else(|| Failure::new(format!("Invalid sort specification: {key}")))?;
+            by.push(Key { field, is_descending: key.starts_with('-') });
+        }
+        Ok(Order(by))
     }
-    // A row is large, so only the keys move.
-    let mut keyed: Vec<(Vec<Cell>, usize)> = rows
-        .iter()
-        .zip(0..)
-        .map(|(row, place)| (by.iter().map(|(cell, _)| cell(row)).collect(), place))
-        .collect();
-    keyed.sort_by(|(one, _), (other, _)| {
-        let mut each = one.iter().zip(other).zip(&by).map(|((one, other), (_, is_descending))| {
-            if *is_descending { other.compare(one) } else { one.compare(other) }
+
+    /// The field of each key.
+    pub fn fields(&self) -> impl Iterator<Item = &'f Field<R>> {
+        self.0.iter().map(|key| key.field)
+    }
+
+    /// Equal rows keep their order.
+    pub fn sort(&self, rows: Vec<R>) -> Vec<R> {
+        // A row is large, so only the keys move.
+        let cells = |row: &R| self.fields().map(|field| (field.cell)(row)).collect();
+        let mut keyed: Vec<(Vec<Cell>, usize)> = rows.iter().map(cells).zip(0..).collect();
+        keyed.sort_by(|(one, _), (other, _)| {
+            let mut each = one.iter().zip(other).zip(&self.0).map(|((one, other), key)| {
+                if key.is_descending { other.compare(one) } else { one.compare(other) }
+            });
+            each.find(|order| order.is_ne()).unwrap_or(Ordering::Equal)
         });
-        each.find(|order| order.is_ne()).unwrap_or(Ordering::Equal)
-    });
-    let mut rows: Vec<Option<R>> = rows.into_iter().map(Some).collect();
-    Ok(keyed.into_iter().filter_map(|(_, place)| rows[place].take()).collect())
+        let mut rows: Vec<Option<R>> = rows.into_iter().map(Some).collect();
+        keyed.into_iter().filter_map(|(_, place)| rows[place].take()).collect()
+    }
+}
+
+/// Sorts by the value of `--sort`.
+pub(crate) fn sort<R>(rows: Vec<R>, keys: &str, fields: &[Field<R>]) -> Result<Vec<R>, Failure> {
+    Ok(Order::parse(keys, fields)?.sort(rows))
 }
 
 #[cfg(test)]

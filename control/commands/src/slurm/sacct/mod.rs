@@ -3,27 +3,25 @@
 //! 1. No text of a user holds the delimiter or a line break, so each parsable row has the same number of fields
 //!    (`names_and_comments_break_no_row` in the tests of `control`).
 
-mod fields;
+pub(super) mod fields;
+pub(super) mod printer;
 mod window;
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
-use std::io::Write;
 use std::process::ExitCode;
 
 use files::clock::now_ms;
-use files::host_list;
-use files::names::HostNames;
-use plan::slurm::QOS;
 use queue::accounting::Wanted;
 
 use super::listing::forms::Units;
 use super::listing::jobs::{JobRow, Listing, Selection};
-use super::listing::table::{fit, width};
-use super::listing::{Arguments, entries, owner_names, passes};
+use super::listing::steps::StepReader;
+use super::listing::{Arguments, owner_names, passes};
 use crate::options::getopt::{Known, Takes};
-use crate::{Failure, Output, find, view};
-use fields::{Field, Line, STEP};
+use crate::{Failure, Output};
+use fields::Line;
+use printer::Printer;
 use window::Window;
 
 const HELP: &str = "\
@@ -31,7 +29,7 @@ usage: sacct [options]
 
 Shows your jobs since midnight, with their states and what they have used. Root sees those of all users.
 
-  -j, --jobs=ID,...          these jobs or tasks, of any user and any time
+  -j, --jobs=ID,...          these jobs, tasks or steps, such as 12, 12_3 or 12.0, of any user and any time
   -u, --user=USER,...        these users' jobs; -a, --allusers for all
   -S, --starttime=TIME       jobs since then, such as 2027-01-31T10:00, 09:00 or now-2days
   -E, --endtime=TIME         jobs until then
@@ -40,9 +38,10 @@ Shows your jobs since midnight, with their states and what they have used. Root 
   -r, --partition=NAME,...   only jobs in these partitions
   -A, --accounts=NAME,...    only jobs of these accounts
   -g, --group=GROUP,...      only jobs of these groups
+  -q, --qos=NAME,...         only jobs with these qualities of service
   -N, --nodelist=HOSTS       only jobs on these nodes
   -W, --wckeys=KEY,...       only jobs with these keys
-  -X, --allocations          no row ID.batch, which has the memory that a job has used
+  -X, --allocations          no rows of steps, which have the memory that a job has used
   -D, --duplicates           also the earlier runs of requeued jobs
   --array                    one row for each task of an array
   -T, --truncate             limit starts and ends to -S and -E
@@ -102,82 +101,14 @@ pub(super) fn main(args: Vec<OsString>) -> ExitCode {
     super::run("sacct", args, HELP, sacct)
 }
 
-/// Reads `NAME[%[-]WIDTH]`. As in Slurm, the beginning of a name is enough.
-fn columns_of(entry: &str) -> Result<Vec<Field>, Failure> {
-    let (name, size) = entry.split_once('%').map_or((entry, None), |(name, size)| (name, Some(size)));
-    let begins =
-        |field: &&Field| field.name.get(..name.len()).is_some_and(|own| own.eq_ignore_ascii_case(name));
-    let found = fields::ALL.iter().filter(begins).min_by_key(|field| field.name.len() != name.len());
-    let mut columns = match found.filter(|_| !name.is_empty()) {
-        _ if name.eq_ignore_ascii_case("all") => fields::ALL.to_vec(),
-        Some(field) => vec![*field],
-        None => return Err(Failure::new(format!("Invalid field requested: \"{name}\""))),
-    };
-    if let Some(size) = size {
-        let (sign, digits) = size.strip_prefix('-').map_or((1, size), |digits| (-1, digits));
-        let size = width(digits)?.cast_signed() * sign;
-        columns.iter_mut().for_each(|column| column.width = size);
-    }
-    Ok(columns)
-}
-
-fn columns(asked: &Arguments) -> Result<Vec<Field>, Failure> {
-    let variable = std::env::var("SACCT_FORMAT").ok().filter(|format| !format.is_empty());
-    let mut formats = asked.values(&["format", "fields"]);
-    formats.splice(
-        0..0,
-        asked.has("long").then_some(LONG_FORMAT).or(asked.has("brief").then_some(BRIEF_FORMAT)),
-    );
+fn formats<'a>(asked: &'a Arguments, variable: Option<&'a str>) -> Vec<&'a str> {
+    let sets = [("long", LONG_FORMAT), ("brief", BRIEF_FORMAT)];
+    let mut formats = Vec::from_iter(sets.into_iter().find(|(name, _)| asked.has(name)).map(|(_, set)| set));
+    formats.extend(asked.values(&["format", "fields"]));
     if formats.is_empty() {
-        formats.push(variable.as_deref().unwrap_or(DEFAULT_FORMAT));
+        formats.push(variable.filter(|format| !format.is_empty()).unwrap_or(DEFAULT_FORMAT));
     }
-    let each = formats.into_iter().flat_map(entries).map(|entry| columns_of(entry.trim()));
-    Ok(each.collect::<Result<Vec<_>, _>>()?.concat())
-}
-
-/// How the rows are printed.
-struct Printer<'a> {
-    columns: Vec<Field>,
-    /// The delimiter of a parsable row, and whether it also ends the row.
-    delimiter: Option<(&'a str, bool)>,
-}
-
-impl Printer<'_> {
-    fn write(&self, out: &mut Output, text_of: impl Fn(&Field) -> String) -> Result<(), Failure> {
-        let mut line = String::new();
-        for (place, column) in self.columns.iter().enumerate() {
-            let text = text_of(column);
-            match self.delimiter {
-                Some((_, false)) if place + 1 == self.columns.len() => line += &text,
-                Some((delimiter, _)) => line.extend([text.as_str(), delimiter]),
-                None => {
-                    fit(&mut line, &text, column.width.unsigned_abs(), column.width > 0);
-                    line.push(' ');
-                }
-            }
-        }
-        Ok(writeln!(out, "{line}")?)
-    }
-
-    fn header(&self, out: &mut Output) -> Result<(), Failure> {
-        self.write(out, |column| column.name.to_owned())?;
-        if self.delimiter.is_none() {
-            self.write(out, |column| "-".repeat(column.width.unsigned_abs()))?;
-        }
-        Ok(())
-    }
-
-    fn row(&self, out: &mut Output, line: &Line<'_>) -> Result<(), Failure> {
-        self.write(out, |column| {
-            let (cell, width) = ((column.cell)(line), column.width.unsigned_abs());
-            let text =
-                cell.guarded(|char| self.delimiter.is_some_and(|(delimiter, _)| delimiter.contains(char)));
-            if self.delimiter.is_some() || width == 0 || text.chars().count() <= width {
-                return text;
-            }
-            text.chars().take(width - 1).chain(['+']).collect()
-        })
-    }
+    formats
 }
 
 /// The owners whose jobs are shown. None means all.
@@ -204,7 +135,7 @@ fn units(asked: &Arguments) -> Result<Units, Failure> {
 
 /// Whether the options other than those of jobs, users and times select a row.
 fn filter(asked: &Arguments) -> Result<impl Fn(&JobRow<'_>) -> bool, Failure> {
-    let hosts: HostNames = host_list::expand_all(asked.values(&["nodelist"]))?.into_iter().collect();
+    let hosts = asked.hosts("nodelist")?;
     let [names, partitions, accounts, keys, qos] =
         ["name", "partition", "accounts", "wckeys", "qos"].map(|option| asked.list(&[option]));
     let groups = asked.list(&["group", "gid"]);
@@ -212,7 +143,7 @@ fn filter(asked: &Arguments) -> Result<impl Fn(&JobRow<'_>) -> bool, Failure> {
         passes(&names, row.name)
             && passes(&accounts, row.account.unwrap_or_default())
             && passes(&keys, &row.options.wckey)
-            && passes(&qos, QOS)
+            && passes(&qos, row.qos())
             && (passes(&groups, row.group) || row.gid().is_some_and(|gid| passes(&groups, &gid.to_string())))
             && row.is_in(&partitions)
             && row.is_on(&hosts)
@@ -225,29 +156,16 @@ fn sacct(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
         return Err(Failure::new(format!("Unknown arguments: {}", asked.words.join(" "))));
     }
     if asked.has("helpformat") {
-        for line in fields::ALL.chunks(4) {
-            writeln!(
-                out,
-                "{}",
-                line.iter().map(|field| format!("{:<19}", field.name)).collect::<Vec<_>>().join(" ")
-            )?;
-        }
-        return Ok(());
+        return printer::list_fields(out, fields::ALL);
     }
-    asked.check_clusters()?;
-    let parsable = asked.last_of(&["parsable", "parsable2"]);
-    let delimiter =
-        parsable.map(|(option, _)| (asked.value("delimiter").unwrap_or("|"), option == "parsable"));
-    let printer = Printer { columns: columns(&asked)?, delimiter };
-    let jobs = Selection::parse(&asked.values(&["jobs"]))?;
-    let window = Window::new(&asked, jobs.count > 0, now_ms() / 1000)?;
-    let wanted = Wanted {
-        since_s: window.since_s,
-        jobs: jobs.ids().collect(),
-        owners: owners(&asked, jobs.count > 0)?,
-        lines_max: None,
-    };
-    let view = view::load(find::layout()?)?;
+    let variable = std::env::var("SACCT_FORMAT").ok();
+    let printer = Printer::new(&asked, &formats(&asked, variable.as_deref()), fields::ALL)?;
+    let words = Selection::words(&asked.values(&["jobs"]))?;
+    let window = Window::new(&asked, !words.is_empty(), now_ms() / 1000)?;
+    let owners = owners(&asked, !words.is_empty())?;
+    let view = asked.view()?;
+    let jobs = Selection::new(&words, &view, window.since_s)?;
+    let wanted = Wanted { since_s: window.since_s, jobs: jobs.ids().collect(), owners, lines_max: None };
     let units = units(&asked)?;
     let passes_options = filter(&asked)?;
     let has_earlier_runs = asked.has("duplicates");
@@ -264,42 +182,34 @@ fn sacct(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
     if asked.has("array") {
         rows = rows.into_iter().flat_map(JobRow::each_task).collect();
     }
-    if asked.has("truncate") {
+    if printer.shows(&["Reason"]) {
+        listing.forecast(&mut rows)?;
+    }
+    let truncates = asked.has("truncate");
+    if truncates {
         rows.iter_mut().for_each(|row| window.truncate(row));
     }
     if !asked.has("noheader") {
         printer.header(out)?;
     }
-    // As in Slurm, the name of a step leaves out the row of its job.
-    let names_only_steps = jobs.count > 0 && jobs.steps.len() == jobs.count;
-    let has_step =
-        !asked.has("allocations") && (!names_only_steps || jobs.steps.iter().any(|step| step == STEP));
+    let shows_steps = !asked.has("allocations");
+    let needs_steps = shows_steps || printer.shows(&["DerivedExitCode"]);
+    let mut reader = StepReader::new(&listing);
     for row in &rows {
-        if !names_only_steps || asked.has("allocations") {
-            printer.row(out, &Line { row, is_step: false })?;
+        let mut steps = if needs_steps { reader.of(row)? } else { Vec::new() };
+        if truncates {
+            steps.iter_mut().for_each(|step| window.truncate_step(step));
         }
-        if has_step && row.started_s.is_some() {
-            printer.row(out, &Line { row, is_step: true })?;
+        // As in Slurm, the name of a step leaves out the row of its job.
+        let is_whole = jobs.names_whole(row);
+        if is_whole || !shows_steps {
+            printer.row(out, &Line::of_job(row, &steps))?;
+        }
+        for step in steps.iter().filter(|_| shows_steps) {
+            if is_whole || jobs.names_step(row, &step.suffix()) {
+                printer.row(out, &Line::of_step(step, step.ended_s.is_some()))?;
+            }
         }
     }
     Ok(())
-}
-
-#[cfg(test)]
-#[allow(clippy::unwrap_used)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_field_is_named_in_any_case_or_by_its_beginning() {
-        let read = |entry: &str| columns_of(entry).ok().map(|columns| (columns[0].name, columns[0].width));
-        assert_eq!(read("jobid"), Some(("JobID", -12)));
-        assert_eq!(read("JobIdRaw%20"), Some(("JobIDRaw", 20)));
-        assert_eq!(read("state%-32"), Some(("State", -32)));
-        assert_eq!(read("comm"), Some(("Comment", 14)));
-        assert_eq!(columns_of("ALL").unwrap().len(), fields::ALL.len());
-        for wrong in ["nosuch", "%5", "state%x", "state%99999", "é"] {
-            assert_eq!(read(wrong), None, "{wrong}");
-        }
-    }
 }

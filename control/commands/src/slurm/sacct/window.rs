@@ -7,6 +7,7 @@ use crate::Failure;
 use crate::slurm::listing::Arguments;
 use crate::slurm::listing::forms::moment;
 use crate::slurm::listing::jobs::{JobRow, Stage, state_codes};
+use crate::slurm::listing::steps::StepRow;
 
 const DAY_S: i64 = 86_400;
 
@@ -129,6 +130,12 @@ impl Window {
         row.started_s = row.started_s.map(|started_s| started_s.clamp(self.since_s, self.until_s));
         row.ended_s =
             row.ended_s.or(is_past.then_some(self.until_s)).map(|ended_s| ended_s.min(self.until_s));
+    }
+
+    /// The same for a step of a row that has been truncated.
+    pub fn truncate_step(&self, step: &mut StepRow<'_>) {
+        step.started_s = step.started_s.clamp(self.since_s, self.until_s);
+        step.ended_s = step.ended_s.map(|ended_s| ended_s.clamp(self.since_s, self.until_s));
     }
 }
 

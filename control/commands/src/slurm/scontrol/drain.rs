@@ -1,6 +1,6 @@
 //! `scontrol update NodeName=...`: draining a host disables all its queues, and resuming enables them.
 
-use files::{host_list, version};
+use files::host_list;
 use plan::allocation::Drain;
 use plan::{Command, Refusal, Switch};
 use queue::view::View;
@@ -59,9 +59,6 @@ pub(super) fn update(out: &mut Output, pairs: &[(String, String)]) -> Result<(),
     let (names, mut changes) = (host_list::expand_all([names])?, Changes::begin()?);
     if names.is_empty() {
         return Err(refused("Invalid node name specified"));
-    }
-    if drain.is_some() {
-        version::require(changes.view.layout.root(), version::SCHEDULER, "the reason of a drain")?;
     }
     let nodes = nodes::load(&changes.view)?;
     for name in names {

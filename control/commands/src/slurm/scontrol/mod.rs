@@ -1,6 +1,7 @@
-//! `scontrol`: shows jobs, nodes and partitions, and changes jobs and the drain state of nodes.
+//! `scontrol`: shows jobs, steps, nodes and partitions, and changes jobs, reservations and the drain state of nodes.
 
 mod drain;
+mod jobs;
 mod show;
 
 use std::ffi::OsString;
@@ -9,18 +10,21 @@ use std::process::ExitCode;
 
 use files::host_list;
 
-use super::control;
 use super::listing::Arguments;
+use super::{control, reservations};
 use crate::options::getopt::{Known, Takes};
 use crate::{Failure, Output};
+use show::Style;
 
 const HELP: &str = "\
-usage: scontrol [-o] COMMAND
+usage: scontrol [options] COMMAND
 
   show job [ID]              a job, or all; those that have ended stay for five minutes
+  show step [ID[.STEP]]      the steps that run
   show node [HOSTS]          some nodes, or all
   show partition [NAME]      a partition, or all
-  show config                the limits that workflow tools ask for
+  show reservation [NAME]    a reservation, or all
+  show config [NAME]         the limits that workflow tools ask for
   show hostnames [HOSTS]     each name of a list such as n[01-04]; the default is the job's own
   show hostlist NAME,...     the reverse; hostlistsorted sorts the names
   ping                       whether a master is active
@@ -30,7 +34,12 @@ usage: scontrol [-o] COMMAND
   update JobId=ID KEY=VALUE...                    change a job
   update NodeName=HOSTS State=DRAIN Reason=TEXT   start no more jobs on some nodes
   update NodeName=HOSTS State=RESUME              start jobs there again
+  create reservation StartTime=T Duration=D Nodes=HOSTS|NodeCnt=N Users=U|Accounts=A
+  update ReservationName=NAME KEY=VALUE...
+  delete ReservationName=NAME
 
+  -d, --details              a job's CPUs, memory and GPUs on each node, and a node's GPUs in use
+  -Q, --quiet                no message if there is no record
   -o, --oneliner             one line for each record
   --help                     this text
 ";
@@ -65,6 +74,11 @@ fn scontrol(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
         ));
     };
     let is = |keyword: &str, least: usize| abbreviates(command, keyword, least);
+    let style = Style {
+        is_one_line: asked.has("oneliner"),
+        has_details: asked.has("details"),
+        is_quiet: asked.has("quiet"),
+    };
     match words {
         [] if is("ping", 3) => {
             if show::ping(out)? {
@@ -75,7 +89,9 @@ fn scontrol(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
         }
         [] if is("help", 2) => Ok(out.write_all(HELP.as_bytes())?),
         [] if is("version", 4) => Ok(writeln!(out, "{}", super::VERSION)?),
-        [entity, rest @ ..] if is("show", 3) => show(out, asked.has("oneliner"), entity, rest),
+        [entity, rest @ ..] if is("show", 3) => show(out, style, entity, rest),
+        [_, ..] if is("create", 2) => reservations::create(out, words),
+        [_, ..] if is("delete", 3) => reservations::delete(words),
         [_, ..] if is("update", 1) => update(out, words),
         [_, ..] if is("hold", 4) => control::hold(words, false),
         [_, ..] if is("uhold", 5) => control::hold(words, true),
@@ -90,7 +106,7 @@ fn scontrol(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
     }
 }
 
-fn show(out: &mut Output, is_one_line: bool, entity: &str, rest: &[String]) -> Result<(), Failure> {
+fn show(out: &mut Output, style: Style, entity: &str, rest: &[String]) -> Result<(), Failure> {
     let (entity, name) = match (entity.split_once('='), rest) {
         (Some((entity, name)), []) => (entity, Some(name)),
         (None, [] | [_]) => (entity, rest.first().map(String::as_str)),
@@ -103,30 +119,39 @@ fn show(out: &mut Output, is_one_line: bool, entity: &str, rest: &[String]) -> R
         if names.is_empty() { Err(Failure::new("host list is empty")) } else { Ok(names) }
     };
     match () {
-        () if is("jobs", 1) || is("jobid", 4) => show::jobs(out, is_one_line, name),
-        () if is("nodes", 1) || is("nodename", 5) => show::nodes(out, is_one_line, name),
-        () if is("partitions", 1) || is("partitionname", 10) => show::partitions(out, is_one_line, name),
-        () if is("config", 1) => show::config(out),
+        () if is("jobs", 1) || is("jobid", 4) => jobs::jobs(out, style, name),
+        () if is("steps", 1) => jobs::steps(out, style, name),
+        () if is("nodes", 1) || is("nodename", 5) => show::nodes(out, style, name),
+        () if is("partitions", 1) || is("partitionname", 10) => show::partitions(out, style, name),
+        () if is("config", 1) => show::config(out, style, name),
         () if is("hostnames", 5) => Ok(writeln!(out, "{}", names()?.join("\n"))?),
         () if is("hostlist", 5) => Ok(writeln!(out, "{}", host_list::compress(names()?))?),
         () if is("hostlistsorted", 9) => Ok(writeln!(out, "{}", host_list::compress_sorted(names()?))?),
-        () if is("reservations", 1) => Ok(writeln!(out, "No reservations in the system")?),
+        () if is("reservations", 1) || is("reservationname", 12) => {
+            reservations::show(out, style.is_one_line, name)
+        }
         () => Err(Failure::new(format!("invalid or unsupported entity:{entity} for keyword:show"))),
     }
 }
 
 fn update(out: &mut Output, words: &[String]) -> Result<(), Failure> {
+    let names = |keyword: &str| {
+        words.iter().filter_map(|word| word.split_once('=')).any(|(key, _)| abbreviates(key, keyword, 3))
+    };
+    let names_job = names("JobId") || names("JobName");
+    if !names_job && reservations::is_meant(words) {
+        return reservations::update(out, words);
+    }
     let pair = |word: &String| match word.split_once('=') {
         Some((key, value)) => Ok((key.to_owned(), value.to_owned())),
         None => Err(Failure::new(format!("Invalid input: {word} is not KEY=VALUE"))),
     };
     let pairs = words.iter().map(pair).collect::<Result<Vec<_>, _>>()?;
-    let names = |keyword: &str| pairs.iter().any(|(key, _)| abbreviates(key, keyword, 3));
     if names("NodeName") {
         drain::update(out, &pairs)
-    } else if names("JobId") || names("JobName") {
+    } else if names_job {
         control::update(&pairs)
     } else {
-        Err(Failure::new("update needs JobId or NodeName; `qconf -mq` changes a partition"))
+        Err(Failure::new("update needs JobId, NodeName or ReservationName; `qconf -mq` changes a partition"))
     }
 }

@@ -1,31 +1,29 @@
-//! `scontrol show`: jobs, nodes, partitions and the configuration as records of `KEY=VALUE` words.
+//! `scontrol show`: nodes, partitions and the configuration as records of `KEY=VALUE` words.
 //!
 //! 1. No text of a user adds a line or a key (`a_users_text_adds_no_key`).
 
+use std::collections::BTreeMap;
 use std::io::Write;
 
 use files::clock::now_ms;
 use files::host_list;
 use plan::config::ARRAY_TASKS_MAX;
-use plan::slurm::{CLUSTER, KILL_WAIT_S, MIN_JOB_AGE_S, QOS};
-use queue::accounting::Wanted;
+use plan::slurm::{KILL_WAIT_S, MIN_JOB_AGE_S};
 use queue::masters;
 use queue::view::View;
 
 use crate::slurm::VERSION;
 use crate::slurm::listing::forms::{Units, long_duration, moment, or_null};
-use crate::slurm::listing::jobs::{JobRow, Listing, Selection};
-use crate::slurm::listing::nodes::{self, Node};
+use crate::slurm::listing::nodes::{self, Gres, Node};
 use crate::slurm::listing::table::Cell;
-use crate::slurm::squeue::unknown_job;
 use crate::slurm::submit::default_partition;
 use crate::{Failure, Output, find, view};
 
 /// The lines of one record.
-type Record = Vec<String>;
+pub(super) type Record = Vec<String>;
 
 /// A user's text as a value. It is [`or_null`], and no word in it looks like a key.
-fn typed(text: &str) -> String {
+pub(super) fn typed(text: &str) -> String {
     let (text, mut value) =
         (Cell::typed(or_null(text)).guarded(|char| char != ' ' && char.is_whitespace()), String::new());
     for (place, word) in text.split(' ').enumerate() {
@@ -36,118 +34,51 @@ fn typed(text: &str) -> String {
     value
 }
 
-fn write(out: &mut Output, is_one_line: bool, record: &[String]) -> Result<(), Failure> {
-    Ok(if is_one_line {
-        writeln!(out, "{}", record.join(" "))
-    } else {
-        writeln!(out, "{}\n", record.join("\n   "))
-    }?)
+/// The options that change how records are printed.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Style {
+    pub is_one_line: bool,
+    pub has_details: bool,
+    pub is_quiet: bool,
 }
 
-fn limit(seconds: Option<u64>) -> String {
-    seconds.map_or_else(|| "UNLIMITED".into(), long_duration)
-}
+impl Style {
+    pub fn write(self, out: &mut Output, record: &[String]) -> Result<(), Failure> {
+        Ok(if self.is_one_line {
+            writeln!(out, "{}", record.join(" "))
+        } else {
+            writeln!(out, "{}\n", record.join("\n   "))
+        }?)
+    }
 
-fn job_record(row: &JobRow<'_>) -> Record {
-    let (options, time) = (row.options, |seconds: Option<i64>| moment(seconds, "Unknown"));
-    let number = |number: Option<u32>| number.map_or_else(|| "N/A".into(), |number| number.to_string());
-    let given = |key: &str, text: &str| (!text.is_empty()).then(|| format!("{key}={}", typed(text)));
-    let mut first = format!("JobId={}", row.raw_id());
-    first.extend(row.task_text().map(|tasks| format!(" ArrayJobId={} ArrayTaskId={tasks}", row.id)));
-    first.extend(
-        (row.tasks.is_some() && row.task_limit > 0).then(|| format!(" ArrayTaskThrottle={}", row.task_limit)),
-    );
-    let ((code, signal), [stdin, stdout, stderr]) = (row.exit(), row.paths());
-    let memory_key = if row.memory.is_some_and(|(_, is_per_host)| !is_per_host) { "CPU" } else { "Node" };
-    let mut lines = vec![
-        format!("{first} JobName={}", typed(row.name)),
-        format!(
-            "UserId={}({}) GroupId={}({}) MCS_label=N/A",
-            row.owner,
-            number(row.uid()),
-            row.group,
-            number(row.gid())
-        ),
-        format!(
-            "Priority={} Nice={} Account={} QOS={QOS}",
-            row.priority,
-            row.nice,
-            typed(row.account.unwrap_or_default())
-        ),
-        format!(
-            "JobState={} Reason={} Dependency={}",
-            row.stage.name(),
-            row.reason,
-            or_null(&row.dependencies())
-        ),
-        format!(
-            "Requeue={} Restarts={} BatchFlag={} Reboot=0 ExitCode={code}:{signal}",
-            u8::from(row.may_be_requeued()),
-            row.restarts,
-            u8::from(row.is_batch())
-        ),
-        format!(
-            "RunTime={} TimeLimit={} TimeMin=N/A",
-            long_duration(row.elapsed_s()),
-            limit(row.time_limit_s)
-        ),
-        format!("SubmitTime={} EligibleTime={}", time(Some(row.submitted_s)), time(row.eligible_s())),
-        format!(
-            "StartTime={} EndTime={} Deadline=N/A",
-            time(row.expected_start_s()),
-            time(row.expected_end_s())
-        ),
-        format!("Partition={} AllocNode:Sid={}:0", row.partition, typed(&options.submit_host)),
-        format!("ReqNodeList={} ExcNodeList={}", typed(&options.nodelist), typed(&options.exclude)),
-        format!("NodeList={}", row.node_list()),
-    ];
-    lines.extend(row.hosts.first().map(|host| format!("BatchHost={host}")));
-    lines.extend([
-        format!(
-            "NumNodes={} NumCPUs={} NumTasks={} CPUs/Task={}",
-            row.nodes,
-            row.cpus,
-            row.task_count(),
-            row.cpus_per_task()
-        ),
-        format!("TRES={}", row.resources().join(",")),
-        format!(
-            "MinCPUsNode={} MinMemory{memory_key}={} MinTmpDiskNode=0",
-            row.min_cpus_per_node(),
-            row.min_memory()
-        ),
-        format!("Features={}", typed(&options.features)),
-        format!("OverSubscribe={} Contiguous=0 Licenses={}", row.sharing(), typed(&options.licenses)),
-        format!("Command={}", typed(&options.command)),
-        format!("WorkDir={}", typed(row.work_dir())),
-    ]);
-    let optional = [
-        ("SystemComment", row.remark()),
-        ("Comment", options.comment.as_str()),
-        ("WCKey", options.wckey.as_str()),
-        ("StdErr", stderr.as_str()),
-        ("StdIn", stdin.as_str()),
-        ("StdOut", stdout.as_str()),
-    ];
-    lines.extend(optional.into_iter().filter_map(|(key, text)| given(key, text)));
-    lines.extend(row.resources_per_node().and_then(|text| given("TresPerNode", &text)));
-    lines
-}
+    /// Says that there is no record. Slurm prints this on standard output.
+    pub fn remark(self, out: &mut Output, text: &str) -> Result<(), Failure> {
+        if self.is_quiet { Ok(()) } else { Ok(writeln!(out, "{text}")?) }
+    }
 
-/// Shows the jobs of a list, or all.
-pub(super) fn jobs(out: &mut Output, is_one_line: bool, list: Option<&str>) -> Result<(), Failure> {
-    let jobs = Selection::parse(list.as_slice()).map_err(|_| unknown_job())?;
-    let wanted =
-        Wanted { since_s: now_ms() / 1000 - MIN_JOB_AGE_S, jobs: jobs.ids().collect(), ..Wanted::default() };
-    let listing = Listing::new(view::load(find::layout()?)?, Some(&wanted), Units::Fitting)?;
-    match &listing.rows(&jobs, false)[..] {
-        [] if jobs.count > 0 => Err(unknown_job()),
-        [] => Ok(writeln!(out, "No jobs in the system")?),
-        rows => rows.iter().try_for_each(|row| write(out, is_one_line, &job_record(row))),
+    pub fn not_found(self, out: &mut Output, kind: &str, name: &str) -> Result<(), Failure> {
+        self.remark(out, &format!("{kind} {name} not found"))?;
+        Err(Failure::silent(1))
     }
 }
 
-fn node_record(view: &View, node: &Node) -> Record {
+pub(super) fn limit(seconds: Option<u64>) -> String {
+    seconds.map_or_else(|| "UNLIMITED".into(), long_duration)
+}
+
+/// Such as `gres/gpu=2` and `gres/gpu:a100=2`.
+fn counts_of(node: &Node, count: fn(&Gres) -> u64) -> Vec<String> {
+    let mut sums: BTreeMap<&str, u64> = BTreeMap::new();
+    for gres in node.gres.iter().filter(|gres| count(gres) > 0) {
+        let untyped = gres.name.starts_with("gpu:").then_some("gpu");
+        for name in untyped.into_iter().chain([gres.name.as_str()]) {
+            *sums.entry(name).or_default() += count(gres);
+        }
+    }
+    sums.iter().map(|(name, sum)| format!("gres/{name}={sum}")).collect()
+}
+
+fn node_record(view: &View, node: &Node, style: Style) -> Record {
     let Node { name, cpus, used_cpus, status, state, .. } = node;
     let ((sockets, cores, threads), features) = (node.topology(), or_null(&node.features));
     let arch = match status.arch.as_str() {
@@ -163,23 +94,25 @@ fn node_record(view: &View, node: &Node) -> Record {
     let mut offered = vec![format!("cpu={cpus},mem={},billing={cpus}", Units::Fitting.mib(all << 20))];
     let mut taken = Vec::from_iter((*used_cpus > 0).then(|| format!("cpu={used_cpus}")));
     taken.extend((used > 0).then(|| format!("mem={}", Units::Fitting.mib(used << 20))));
-    for (name, all, used) in &node.gres {
-        offered.push(format!("gres/{name}={all}"));
-        taken.extend((*used > 0).then(|| format!("gres/{name}={used}")));
-    }
+    offered.extend(counts_of(node, |gres| gres.all));
+    taken.extend(counts_of(node, |gres| gres.used));
+    let tmp_mib = status.hardware.tmp_bytes >> 20;
     let mut lines = vec![
         format!("NodeName={name} Arch={arch} CoresPerSocket={cores}"),
         format!("CPUAlloc={used_cpus} CPUEfctv={cpus} CPUTot={cpus} CPULoad={:.2}", status.load_avg),
         format!("AvailableFeatures={features}"),
         format!("ActiveFeatures={features}"),
         format!("Gres={}", or_null(&node.gres_text(false))),
+    ];
+    lines.extend(style.has_details.then(|| format!("GresUsed={}", or_null(&node.gres_text(true)))));
+    lines.extend([
         format!("NodeAddr={address} NodeHostName={name}"),
         format!("RealMemory={all} AllocMem={used} FreeMem={free} Sockets={sockets} Boards=1"),
-        format!("State={} ThreadsPerCore={threads} TmpDisk=0 Weight=1", state.complete()),
+        format!("State={} ThreadsPerCore={threads} TmpDisk={tmp_mib} Weight=1", state.complete()),
         format!("Partitions={}", partitions.join(",")),
         format!("CfgTRES={}", offered.join(",")),
         format!("AllocTRES={}", taken.join(",")),
-    ];
+    ]);
     lines.extend(state.cause.as_ref().map(|cause| match cause.by.as_str() {
         "" => format!("Reason={}", typed(&cause.reason)),
         by => format!("Reason={} [{by}@{}]", typed(&cause.reason), moment(Some(cause.at_ms / 1000), "")),
@@ -188,23 +121,17 @@ fn node_record(view: &View, node: &Node) -> Record {
 }
 
 /// Shows the nodes of a host list, or all.
-pub(super) fn nodes(out: &mut Output, is_one_line: bool, list: Option<&str>) -> Result<(), Failure> {
+pub(super) fn nodes(out: &mut Output, style: Style, list: Option<&str>) -> Result<(), Failure> {
     let (names, view) = (host_list::expand_all(list)?, view::load(find::layout()?)?);
     let nodes = nodes::load(&view)?;
     if names.is_empty() {
-        return nodes.iter().try_for_each(|node| write(out, is_one_line, &node_record(&view, node)));
+        return nodes.iter().try_for_each(|node| style.write(out, &node_record(&view, node, style)));
     }
     for name in names {
-        let Some(node) = nodes::find(&nodes, &name)? else { return not_found(out, "Node", &name) };
-        write(out, is_one_line, &node_record(&view, node))?;
+        let Some(node) = nodes::find(&nodes, &name)? else { return style.not_found(out, "Node", &name) };
+        style.write(out, &node_record(&view, node, style))?;
     }
     Ok(())
-}
-
-/// Slurm prints this on standard output.
-fn not_found(out: &mut Output, kind: &str, name: &str) -> Result<(), Failure> {
-    writeln!(out, "{kind} {name} not found")?;
-    Err(Failure::silent(1))
 }
 
 fn partition_record(view: &View, place: usize, is_default: bool, nodes: &[Node]) -> Record {
@@ -230,6 +157,7 @@ fn partition_record(view: &View, place: usize, is_default: bool, nodes: &[Node])
         ),
         format!("Nodes={}", or_null(&host_list::compress(own.iter().map(|node| &node.name)))),
         "PriorityJobFactor=1 PriorityTier=1 RootOnly=NO ReqResv=NO OverSubscribe=NO".into(),
+        format!("OverTimeLimit=NONE PreemptMode={}", nodes::preempt_mode(&view.settings)),
         format!("State={state} TotalCPUs={cpus} TotalNodes={count} SelectTypeParameters=NONE"),
         "DefMemPerNode=UNLIMITED MaxMemPerNode=UNLIMITED".into(),
         format!("TRES=cpu={cpus},mem={memory},node={count},billing={cpus}"),
@@ -237,16 +165,16 @@ fn partition_record(view: &View, place: usize, is_default: bool, nodes: &[Node])
 }
 
 /// Shows one partition, or all.
-pub(super) fn partitions(out: &mut Output, is_one_line: bool, name: Option<&str>) -> Result<(), Failure> {
+pub(super) fn partitions(out: &mut Output, style: Style, name: Option<&str>) -> Result<(), Failure> {
     let view = view::load(find::layout()?)?;
     let (nodes, queues) = (nodes::load(&view)?, &view.settings.queues);
     if let Some(name) = name.filter(|name| queues.iter().all(|queue| queue.name != *name)) {
-        return not_found(out, "Partition", name);
+        return style.not_found(out, "Partition", name);
     }
     let mut meant = queues.iter().enumerate().filter(|(_, queue)| name.is_none_or(|name| queue.name == name));
     let default = default_partition(&view.layout, &view.settings);
     meant.try_for_each(|(place, _)| {
-        write(out, is_one_line, &partition_record(&view, place, place == default, &nodes))
+        style.write(out, &partition_record(&view, place, place == default, &nodes))
     })
 }
 
@@ -259,28 +187,41 @@ pub(super) fn ping(out: &mut Output) -> Result<bool, Failure> {
     Ok(active.is_some())
 }
 
-/// Shows those of Slurm's settings that have a meaning here.
-pub(super) fn config(out: &mut Output) -> Result<(), Failure> {
+/// Shows those of Slurm's settings that have a meaning here, or only one of them.
+pub(super) fn config(out: &mut Output, style: Style, name: Option<&str>) -> Result<(), Failure> {
     let settings = view::settings(&find::layout()?)?;
     let counted =
         settings.resources.values().filter(|resource| resource.per.is_some() && resource.total.is_none());
     let gres: Vec<&str> = counted.map(|resource| resource.name.as_str()).collect();
+    let preempt_mode = nodes::preempt_mode(&settings);
     let values = [
         // Tools conclude from this that `sacct` works.
         ("AccountingStorageType", "accounting_storage/slurmdbd".to_owned()),
-        ("ClusterName", CLUSTER.to_owned()),
+        ("ClusterName", settings.cluster_name().to_owned()),
         ("DefMemPerNode", "UNLIMITED".to_owned()),
         ("GresTypes", or_null(&gres.join(",")).to_owned()),
         ("KillWait", format!("{KILL_WAIT_S} sec")),
         ("MaxArraySize", ARRAY_TASKS_MAX.to_string()),
         ("MaxMemPerNode", "UNLIMITED".to_owned()),
         ("MinJobAge", format!("{MIN_JOB_AGE_S} sec")),
-        ("MpiDefault", "none".to_owned()),
+        ("MpiDefault", "pmi2,pmix".to_owned()),
+        ("PreemptMode", preempt_mode.to_owned()),
+        ("PreemptType", if preempt_mode == "OFF" { "preempt/none" } else { "preempt/qos" }.to_owned()),
         ("SchedulerType", "sched/backfill".to_owned()),
         ("SelectType", "select/cons_tres".to_owned()),
         ("SelectTypeParameters", "CR_CPU_MEMORY".to_owned()),
         ("SLURM_VERSION", VERSION.trim_start_matches("slurm ").to_owned()),
+        (
+            "TaskPlugin",
+            if settings.policy.bind_cores { "task/affinity,task/cgroup" } else { "task/none" }.to_owned(),
+        ),
     ];
+    if let Some(name) = name {
+        return match values.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)) {
+            Some((key, value)) => Ok(writeln!(out, "{key:<23} = {value}")?),
+            None => style.not_found(out, "Parameter", name),
+        };
+    }
     writeln!(out, "Configuration data as of {}", moment(Some(now_ms() / 1000), ""))?;
     values.iter().try_for_each(|(key, value)| writeln!(out, "{key:<23} = {value}"))?;
     writeln!(out)?;

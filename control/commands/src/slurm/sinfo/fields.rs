@@ -11,8 +11,8 @@ use crate::slurm::listing::table::{Cell, Field, NO_LETTER};
 /// The fields that sum up the nodes of a row. Nodes share a row if all other fields of the format are equal.
 pub(super) const SUMS: [&str; 5] = ["Nodes", "NodeList", "NodeAI", "NodeAIOT", "CPUsState"];
 /// The fields that show the least value of a row's nodes, unless `--exact` is given.
-pub(super) const SPANS: [&str; 8] =
-    ["CPUs", "Memory", "Sockets", "Cores", "Threads", "SocketCoreThread", "CPUsLoad", "FreeMem"];
+pub(super) const SPANS: [&str; 9] =
+    ["CPUs", "Memory", "Sockets", "Cores", "Threads", "SocketCoreThread", "CPUsLoad", "FreeMem", "Disk"];
 
 const UNKNOWN: &str = "Unknown";
 
@@ -24,6 +24,7 @@ pub(super) struct Row<'a> {
     pub is_default: bool,
     pub queue: &'a QueueConfig,
     pub is_down: bool,
+    pub preempt_mode: &'static str,
     pub nodes: Vec<(&'a Node, &'a NodeState)>,
 }
 
@@ -171,13 +172,13 @@ pub(super) fn all<'a>() -> Vec<Field<Row<'a>>> {
             row.shared(|node, _| or_null(&node.gres_text(true)).to_owned())
         }),
         field('B', "MaxCPUsPerNode", "MAX_CPUS_PER_NODE", |_| Cell::text("UNLIMITED")),
-        field('d', "Disk", "TMP_DISK", |_| Cell::text("0")),
+        field('d', "Disk", "TMP_DISK", |row| row.least(|node| node.status.hardware.tmp_bytes >> 20)),
         field('h', "OverSubscribe", "OVERSUBSCRIBE", |_| Cell::text("NO")),
         field('I', "PriorityJobFactor", "PRIO_JOB_FACTOR", |_| Cell::text("1")),
         field('p', "PriorityTier", "PRIO_TIER", |_| Cell::text("1")),
         field(NO_LETTER, "Priority", "PRIO_TIER", |_| Cell::text("1")),
         field('L', "DefaultTime", "DEFAULTTIME", |_| Cell::text("n/a")),
-        field('M', "PreemptMode", "PREEMPT_MODE", |_| Cell::text("OFF")),
+        field('M', "PreemptMode", "PREEMPT_MODE", |row| Cell::text(row.preempt_mode)),
         field('r', "Root", "ROOT", |_| Cell::text("no")),
         field('s', "Size", "JOB_SIZE", |_| Cell::text("1-infinite")),
         field('S', "AllocNodes", "ALLOCNODES", |_| Cell::text("all")),

@@ -7,16 +7,18 @@ use std::ffi::OsString;
 use std::io::Write;
 use std::process::ExitCode;
 
+use files::clock::now_ms;
 use files::host_list;
 use files::names::HostNames;
-use queue::view::View;
+use queue::view::{View, host_names};
 
+use super::listing::forms::{long_duration, moment};
 use super::listing::nodes::{self, Node, NodeState, Usage};
 use super::listing::table::{self, Table};
 use super::listing::{Arguments, passes};
 use super::submit::default_partition;
 use crate::options::getopt::{Known, Takes};
-use crate::{Failure, Output, find, view};
+use crate::{Failure, Output};
 use fields::{Row, SPANS, SUMS};
 
 const HELP: &str = "\
@@ -26,11 +28,12 @@ Shows the partitions and the states of their nodes. A partition is a queue, and 
 
   -p, --partition=NAME,...   only these partitions
   -n, --nodes=HOSTS          only these nodes, such as n[01-16]
-  -t, --states=STATE,...     only nodes in these states: idle, mix, alloc, drain, down or maint
+  -t, --states=STATE,...     only nodes in these states: idle, mix, alloc, drain, down, resv or maint
   -d, --dead                 only nodes that do not answer; -r, --responding for the others
   -N, --Node                 one row for each node in each partition
   -s, --summarize            one row for each partition
   -R, --list-reasons         why nodes are drained or down
+  -T, --reservation          the reservations
   -l, --long                 more columns
   -e, --exact                nodes share a row only if their sizes are equal
   -o, --format=FORMAT        the columns by their letters, such as '%P %c %m'; %all shows all
@@ -72,7 +75,7 @@ const VARIABLES: [(&str, &str); 3] =
 
 /// Slurm's states that no node has here.
 const ABSENT_STATES: &str = "cloud comp completing fail future futr npc perfctrs planned power_down powered_down \
-    powering_down powering_up reboot_issued reboot_requested reserved resv unk unknown";
+    powering_down powering_up reboot_issued reboot_requested unk unknown";
 
 /// Runs `sinfo` with the arguments behind its name.
 pub(super) fn main(args: Vec<OsString>) -> ExitCode {
@@ -92,6 +95,7 @@ fn state_test(name: &str) -> Result<Test, Failure> {
         "drained" => |state| state.is_drained && !state.is_busy(),
         "drng" | "draining" => |state| state.is_drained && state.is_busy(),
         "maint" => |state| state.in_maintenance,
+        "resv" | "reserved" => |state| state.is_reserved,
         other if ABSENT_STATES.split(' ').any(|known| known == other) => |_| false,
         _ => return Err(Failure::new(format!("Bad state string: \"{name}\""))),
     };
@@ -113,7 +117,7 @@ impl<'a> Filter<'a> {
             states = if asked.has("list-reasons") { vec!["down", "drain"] } else { vec!["all"] };
         }
         let tests = |entry: &&str| entry.split('&').map(state_test).collect::<Result<Vec<Test>, Failure>>();
-        let hosts = host_list::expand_all(asked.values(&["nodes"]))?.into_iter().collect();
+        let hosts = asked.hosts("nodes")?;
         Ok(Filter { asked, hosts, states: states.iter().map(tests).collect::<Result<_, _>>()? })
     }
 
@@ -127,6 +131,7 @@ impl<'a> Filter<'a> {
     fn rows<'v>(&self, view: &'v View, nodes: &'v [Node]) -> Vec<Row<'v>> {
         let (mut rows, partitions) = (Vec::new(), self.asked.list(&["partition"]));
         let default = default_partition(&view.layout, &view.settings);
+        let preempt_mode = nodes::preempt_mode(&view.settings);
         for (place, queue) in view.settings.queues.iter().enumerate() {
             if !passes(&partitions, &queue.name) {
                 continue;
@@ -134,9 +139,10 @@ impl<'a> Filter<'a> {
             let (is_default, is_down, before) = (place == default, nodes::is_down(view, queue), rows.len());
             let members = nodes.iter().filter_map(|node| Some((node, node.partitions.get(&place)?)));
             let members = members.filter(|(node, state)| self.selects(node, state));
-            rows.extend(members.map(|member| Row { place, is_default, queue, is_down, nodes: vec![member] }));
+            let row = |nodes| Row { place, is_default, queue, is_down, preempt_mode, nodes };
+            rows.extend(members.map(|member| row(vec![member])));
             if rows.len() == before {
-                rows.push(Row { place, is_default, queue, is_down, nodes: Vec::new() });
+                rows.push(row(Vec::new()));
             }
         }
         rows
@@ -182,15 +188,12 @@ fn merge<'a>(rows: Vec<Row<'a>>, table: &Table<'_, Row<'a>>, is_exact: bool) -> 
     merged
 }
 
-fn list(out: &mut Output, asked: &Arguments, filter: &Filter<'_>) -> Result<(), Failure> {
-    let view = view::load(find::layout()?)?;
-    let nodes = nodes::load(&view)?;
-    let (mut rows, fields) = (filter.rows(&view, &nodes), fields::all());
-    let table = match asked.last_of(&["format", "Format"]) {
-        Some(("Format", format)) => Table::of_names(format, &fields),
-        Some((_, format)) => Table::of_letters(format, &fields),
-        None => Table::of_letters(&default_format(asked, &rows), &fields),
-    }?;
+fn list(out: &mut Output, filter: &Filter<'_>, view: &View) -> Result<(), Failure> {
+    let asked = filter.asked;
+    let nodes = nodes::load(view)?;
+    let mut rows = filter.rows(view, &nodes);
+    let fields = fields::all();
+    let table = asked.table(&default_format(asked, &rows), &fields)?;
     let shows_empty = !asked.has("Node") && table.fields().any(|field| field.name.starts_with("Partition"));
     rows.retain(|row| shows_empty || !row.nodes.is_empty());
     if !asked.has("Node") {
@@ -207,14 +210,43 @@ fn list(out: &mut Output, asked: &Arguments, filter: &Filter<'_>) -> Result<(), 
     Ok(table.write(out, !asked.has("noheader"), &table::sort(rows, order, &fields)?)?)
 }
 
+/// The reservations that are not over.
+fn list_reservations(out: &mut Output, asked: &Arguments, view: &View) -> Result<(), Failure> {
+    let now_ms = now_ms();
+    let settings = &view.settings;
+    let bookings = Vec::from_iter(settings.reservations.iter().filter(|booking| booking.end.ms > now_ms));
+    if bookings.is_empty() {
+        return Ok(writeln!(out, "No reservations in the system")?);
+    }
+    let hosts = host_names(&view.layout, settings)?;
+    let width = bookings.iter().map(|booking| booking.name.len()).fold(9, usize::max);
+    let mut line = |[name, state, start, end, duration, nodes]: [&str; 6]| {
+        writeln!(out, "{name:<width$}  {state:>8}  {start:>19}  {end:>19}  {duration:>11}  {nodes}")
+    };
+    if !asked.has("noheader") {
+        line(["RESV_NAME", "STATE", "START_TIME", "END_TIME", "DURATION", "NODELIST"])?;
+    }
+    for booking in bookings {
+        line([
+            &booking.name,
+            if booking.is_active(now_ms) { "ACTIVE" } else { "INACTIVE" },
+            &moment(Some(booking.start.ms / 1000), ""),
+            &moment(Some(booking.end.ms / 1000), ""),
+            &long_duration(booking.end.ms.abs_diff(booking.start.ms) / 1000),
+            &host_list::compress_sorted(hosts.iter().filter(|host| booking.has_host(settings, host))),
+        ])?;
+    }
+    Ok(())
+}
+
 fn sinfo(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
     let asked = Arguments::parse(&OPTIONS, &VARIABLES, args)?;
     if let Some(word) = asked.words.first() {
         return Err(Failure::new(format!("Unrecognized option: {word}")));
     }
-    if asked.has("reservation") {
-        return Ok(writeln!(out, "No reservations in the system")?);
-    }
     let filter = Filter::new(&asked)?;
-    asked.repeat(out, |out, _| list(out, &asked, &filter))
+    asked.repeat(out, |out, view, _| match asked.has("reservation") {
+        true => list_reservations(out, &asked, &view),
+        false => list(out, &filter, &view),
+    })
 }

@@ -1,26 +1,29 @@
 //! The fields of `squeue`.
 
-use plan::slurm::{CLUSTER, QOS, State};
+use files::host_list;
+use plan::slurm::State;
 
 use crate::slurm::listing::forms::{NULL, moment, or_null, short_duration};
 use crate::slurm::listing::jobs::{JobRow, Stage};
 use crate::slurm::listing::table::{Cell, Field, NO_LETTER};
 
-const NOT_AVAILABLE: &str = "N/A";
+pub(super) const NOT_AVAILABLE: &str = "N/A";
+/// The fields that need the planner's forecast.
+pub(super) const OF_FORECAST: [&str; 5] = ["Reason", "ReasonList", "StartTime", "EndTime", "SchedNodes"];
 
 fn given(text: &str) -> Cell {
     Cell::typed(or_null(text))
 }
 
-fn time(seconds: Option<i64>) -> Cell {
+pub(super) fn time(seconds: Option<i64>) -> Cell {
     Cell::ordered(seconds.unwrap_or(i64::MAX), moment(seconds, NOT_AVAILABLE))
 }
 
-fn duration(seconds: Option<u64>) -> Cell {
+pub(super) fn duration(seconds: Option<u64>) -> Cell {
     Cell::ordered(seconds.unwrap_or(u64::MAX), seconds.map_or_else(|| "UNLIMITED".into(), short_duration))
 }
 
-fn id(number: Option<u32>) -> Cell {
+pub(super) fn id(number: Option<u32>) -> Cell {
     Cell::ordered(number.unwrap_or(u32::MAX), number.map_or_else(|| NOT_AVAILABLE.into(), |n| n.to_string()))
 }
 
@@ -39,8 +42,16 @@ fn hosts_or_reason(row: &JobRow<'_>) -> Cell {
     }
 }
 
+fn if_any(text: Option<String>) -> Cell {
+    Cell::typed(text.unwrap_or_else(|| NOT_AVAILABLE.into()))
+}
+
 fn per_node(row: &JobRow<'_>) -> Cell {
-    Cell::typed(row.resources_per_node().unwrap_or_else(|| NOT_AVAILABLE.into()))
+    if_any(row.resources_per_node())
+}
+
+fn allocated(row: &JobRow<'_>) -> Cell {
+    Cell::text(row.resources().in_queue(row.listing.units, true))
 }
 
 /// Every field. Those of features that Brickyard lacks have the value of a job that does not use the feature.
@@ -62,8 +73,8 @@ pub(super) fn all<'a>() -> Vec<Field<JobRow<'a>>> {
         field('G', "GroupID", "GROUP", |row| id(row.gid())),
         field('a', "Account", "ACCOUNT", |row| given(row.account.unwrap_or_default())),
         field('P', "Partition", "PARTITION", |row| Cell::text(row.partition.as_str())),
-        field('q', "QOS", "QOS", |_| Cell::text(QOS)),
-        field(NO_LETTER, "Cluster", "CLUSTER", |_| Cell::text(CLUSTER)),
+        field('q', "QOS", "QOS", |row| Cell::text(row.qos())),
+        field(NO_LETTER, "Cluster", "CLUSTER", |row| Cell::text(row.listing.view.settings.cluster_name())),
         field('t', "StateCompact", "ST", |row| Cell::text(row.stage.code())),
         field('T', "State", "STATE", |row| Cell::text(row.stage.name())),
         field('r', "Reason", "REASON", |row| Cell::text(row.reason)),
@@ -104,8 +115,8 @@ pub(super) fn all<'a>() -> Vec<Field<JobRow<'a>>> {
         field('m', "MinMemory", "MIN_MEMORY", |row| {
             Cell::ordered(row.memory.map_or(0, |(bytes, _)| bytes), row.min_memory())
         }),
-        field(NO_LETTER, "tres-alloc", "TRES_ALLOC", |row| Cell::text(row.resources().join(","))),
-        field(NO_LETTER, "tres", "TRES_ALLOC", |row| Cell::text(row.resources().join(","))),
+        field(NO_LETTER, "tres-alloc", "TRES_ALLOC", allocated),
+        field(NO_LETTER, "tres", "TRES_ALLOC", allocated),
         field('b', "tres-per-node", "TRES_PER_NODE", per_node),
         field(NO_LETTER, "gres", "TRES_PER_NODE", per_node),
         field('f', "Feature", "FEATURES", |row| given(&row.options.features)),
@@ -123,19 +134,30 @@ pub(super) fn all<'a>() -> Vec<Field<JobRow<'a>>> {
         field(NO_LETTER, "exit_code", "EXIT_CODE", |row| {
             Cell::number(i64::from(row.exit().0) * 256 + i64::from(row.exit().1))
         }),
-        field('d', "MinTmpDisk", "MIN_TMP_DISK", |_| Cell::text("0")),
-        field('H', "Sockets", "SOCKETS_PER_NODE", |_| Cell::text("*")),
-        field('I', "Cores", "CORES_PER_SOCKET", |_| Cell::text("*")),
-        field('J', "Threads", "THREADS_PER_CORE", |_| Cell::text("*")),
-        field('z', "SCT", "S:C:T", |_| Cell::text("*:*:*")),
+        field('d', "MinTmpDisk", "MIN_TMP_DISK", |row| {
+            Cell::ordered(row.tmp_bytes(), row.listing.units.mib(row.tmp_bytes()))
+        }),
+        field('H', "Sockets", "SOCKETS_PER_NODE", |row| Cell::typed(&row.topology()[0])),
+        field('I', "Cores", "CORES_PER_SOCKET", |row| Cell::typed(&row.topology()[1])),
+        field('J', "Threads", "THREADS_PER_CORE", |row| Cell::typed(&row.topology()[2])),
+        field('z', "SCT", "S:C:T", |row| Cell::text(row.topology().join(":"))),
+        field(NO_LETTER, "NTPerSocket", "NTASKS_PER_SOCKET", |row| if_any(row.option("ntasks-per-socket"))),
+        field(NO_LETTER, "NTPerCore", "NTASKS_PER_CORE", |row| if_any(row.option("ntasks-per-core"))),
         field('O', "Contiguous", "CONTIGUOUS", |_| Cell::text("0")),
-        field('v', "Reservation", "RESERVATION", |_| Cell::text(NULL)),
+        field('v', "Reservation", "RESERVATION", |row| given(row.reservation().unwrap_or_default())),
         field('X', "CoreSpec", "CORE_SPEC", |_| Cell::text(NOT_AVAILABLE)),
-        field('Y', "SchedNodes", "SCHEDNODES", |_| Cell::text(NULL)),
+        field('Y', "SchedNodes", "SCHEDNODES", |row| {
+            Cell::text(or_null(&host_list::compress(&row.planned_hosts)))
+        }),
         field(NO_LETTER, "admin_comment", "ADMIN_COMMENT", |_| Cell::text(NULL)),
         field(NO_LETTER, "Deadline", "DEADLINE", |_| Cell::text(NOT_AVAILABLE)),
         field(NO_LETTER, "MinTime", "TIME_MIN", |_| Cell::text("0:00")),
-        field(NO_LETTER, "tres-per-job", "TRES_PER_JOB", |_| Cell::text(NOT_AVAILABLE)),
-        field(NO_LETTER, "tres-per-task", "TRES_PER_TASK", |_| Cell::text(NOT_AVAILABLE)),
+        field(NO_LETTER, "tres-per-job", "TRES_PER_JOB", |row| if_any(row.gpu_option("gpus"))),
+        field(NO_LETTER, "tres-per-task", "TRES_PER_TASK", |row| if_any(row.gpu_option("gpus-per-task"))),
+        field(NO_LETTER, "tres-per-socket", "TRES_PER_SOCKET", |row| {
+            if_any(row.gpu_option("gpus-per-socket"))
+        }),
+        field(NO_LETTER, "cpus-per-tres", "CPUS_PER_TRES", |row| if_any(row.gpu_option("cpus-per-gpu"))),
+        field(NO_LETTER, "mem-per-tres", "MEM_PER_TRES", |row| if_any(row.memory_per_gpu())),
     ]
 }

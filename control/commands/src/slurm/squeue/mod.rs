@@ -1,23 +1,25 @@
 //! `squeue`: the jobs of all users, whichever command has submitted them.
 
 mod fields;
+mod step_fields;
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
 use files::clock::now_ms;
-use files::host_list;
 use files::names::HostNames;
-use plan::slurm::{MIN_JOB_AGE_S, QOS};
+use plan::slurm::MIN_JOB_AGE_S;
 use queue::accounting::Wanted;
 
+use super::JobRef;
 use super::listing::forms::Units;
 use super::listing::jobs::{JobRow, Listing, Selection, state_codes};
-use super::listing::table::{self, Table};
+use super::listing::steps::StepReader;
+use super::listing::table::{self, Order};
 use super::listing::{Arguments, entries, owner_names, passes};
 use crate::options::getopt::{Known, Takes};
-use crate::{Failure, Output, find, view, warn};
+use crate::{Failure, Output, warn};
 
 const HELP: &str = "\
 usage: squeue [options]
@@ -30,13 +32,16 @@ Shows the jobs that wait or run. With -t, it also shows those that have ended in
   -n, --name=NAME,...        only jobs with these names
   -p, --partition=NAME,...   only jobs in these partitions
   -A, --account=NAME,...     only jobs of these accounts
+  -q, --qos=NAME,...         only jobs with these qualities of service
+  -R, --reservation=NAME     only jobs of this reservation
   -w, --nodelist=HOSTS       only jobs on these nodes
   -L, --licenses=NAME,...    only jobs that request these licences
+  -s, --steps[=ID,...]       the steps that run, or only these, such as 12.0
   -r, --array                one row for each task of an array
   -o, --format=FORMAT        the columns by their letters, such as '%.18i %j %T'; %all shows all
   -O, --Format=FIELD,...     the columns by their names, such as JobID,Name:30,State
   -l, --long                 more columns
-  --start                    the waiting jobs, with the times of --begin
+  --start                    the waiting jobs, with their expected starts and nodes
   -S, --sort=[-]LETTER,...   the order; the default is P,t,-p
   -h, --noheader             no header
   --noconvert                memory in MiB
@@ -46,7 +51,7 @@ Shows the jobs that wait or run. With -t, it also shows those that have ended in
 `qstat -j ID` says in full why a job waits.
 ";
 
-const OPTIONS: [Known; 28] = [
+const OPTIONS: [Known; 29] = [
     ("account", Some('A'), Takes::Value),
     ("all", Some('a'), Takes::Nothing),
     ("array", Some('r'), Takes::Nothing),
@@ -68,6 +73,7 @@ const OPTIONS: [Known; 28] = [
     ("only-job-state", None, Takes::Nothing),
     ("partition", Some('p'), Takes::Value),
     ("qos", Some('q'), Takes::Value),
+    ("reservation", Some('R'), Takes::Value),
     ("sort", Some('S'), Takes::Value),
     ("start", None, Takes::Nothing),
     ("states", Some('t'), Takes::Value),
@@ -77,12 +83,15 @@ const OPTIONS: [Known; 28] = [
     ("verbose", Some('v'), Takes::Nothing),
 ];
 
-const VARIABLES: [(&str, &str); 8] = [
+const VARIABLES: [(&str, &str); 11] = [
     ("account", "SQUEUE_ACCOUNT"),
+    ("array", "SQUEUE_ARRAY"),
     ("format", "SQUEUE_FORMAT"),
     ("Format", "SQUEUE_FORMAT2"),
+    ("licenses", "SQUEUE_LICENSES"),
     ("name", "SQUEUE_NAMES"),
     ("partition", "SQUEUE_PARTITION"),
+    ("qos", "SQUEUE_QOS"),
     ("sort", "SQUEUE_SORT"),
     ("states", "SQUEUE_STATES"),
     ("user", "SQUEUE_USERS"),
@@ -91,6 +100,7 @@ const VARIABLES: [(&str, &str); 8] = [
 const DEFAULT_FORMAT: &str = "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R";
 const LONG_FORMAT: &str = "%.18i %.9P %.8j %.8u %.8T %.10M %.9l %.6D %R";
 const START_FORMAT: &str = "%.18i %.9P %.8j %.8u %.2t %.19S %.6D %20Y %R";
+const STEP_FORMAT: &str = "%.15i %.8j %.9P %.8u %.9M %N";
 /// The states of a task that has not ended.
 const LIVE: [&str; 4] = ["PD", "R", "S", "CG"];
 
@@ -106,7 +116,7 @@ pub(super) fn main(args: Vec<OsString>) -> ExitCode {
 
 /// The options that select rows.
 struct Filter<'a> {
-    jobs: Selection,
+    jobs: Vec<JobRef>,
     states: Vec<&'static str>,
     owners: BTreeSet<String>,
     hosts: HostNames,
@@ -114,20 +124,26 @@ struct Filter<'a> {
     partitions: Vec<&'a str>,
     accounts: Vec<&'a str>,
     licenses: Vec<&'a str>,
-    has_qos: bool,
+    qos: Vec<&'a str>,
+    reservations: Vec<&'a str>,
 }
 
 impl<'a> Filter<'a> {
     fn new(asked: &'a Arguments) -> Result<Filter<'a>, Failure> {
-        // The value of `-j` is optional, so it is a word of its own after a blank.
-        if let Some(word) = asked.words.first().filter(|_| !asked.has("jobs")) {
+        // The value of `-j` or `-s` is optional, so it is a word of its own after a blank.
+        if let Some(word) = asked.words.first().filter(|_| !asked.has("jobs") && !asked.has("steps")) {
             return Err(Failure::new(format!("Unrecognized option: {word}")));
         }
-        let mut jobs = asked.values(&["jobs"]);
+        let mut jobs = asked.values(&["jobs", "steps"]);
         jobs.extend(asked.words.iter().map(String::as_str));
-        let me = asked.has("me").then(|| rustix::process::getuid().as_raw().to_string());
+        let me = rustix::process::getuid().as_raw().to_string();
+        let mut users = asked.list(&["user", "users"]);
+        // As in Slurm, the later of `--me` and `--user` counts.
+        if asked.last_of(&["me", "user", "users"]).is_some_and(|(option, _)| option == "me") {
+            users = vec![me.as_str()];
+        }
         let mut owners = BTreeSet::new();
-        for user in me.as_deref().map_or_else(|| asked.list(&["user", "users"]), |me| vec![me]) {
+        for user in users {
             owners.extend(owner_names(user).unwrap_or_else(|| {
                 warn(&format!("Invalid user: {user}"));
                 [user.to_owned()].into()
@@ -139,21 +155,23 @@ impl<'a> Filter<'a> {
             _ => LIVE.into(),
         };
         Ok(Filter {
-            jobs: Selection::parse(&jobs)?,
+            jobs: Selection::words(&jobs)?,
             states,
             owners,
-            hosts: host_list::expand_all(asked.values(&["nodelist"]))?.into_iter().collect(),
+            hosts: asked.hosts("nodelist")?,
             names: asked.list(&["name"]),
             partitions: asked.list(&["partition"]),
             accounts: asked.list(&["account"]),
             licenses: asked.list(&["licenses"]),
-            has_qos: passes(&asked.list(&["qos"]), QOS),
+            qos: asked.list(&["qos"]),
+            reservations: asked.list(&["reservation"]),
         })
     }
 
     fn selects(&self, row: &JobRow<'_>) -> bool {
         let mut licenses = entries(&row.options.licenses).filter_map(|entry| entry.split(':').next());
-        self.has_qos
+        passes(&self.qos, row.qos())
+            && passes(&self.reservations, row.reservation().unwrap_or_default())
             && self.states.contains(&row.stage.code())
             && (self.owners.is_empty() || self.owners.contains(row.owner))
             && passes(&self.names, row.name)
@@ -166,27 +184,33 @@ impl<'a> Filter<'a> {
 
 fn squeue(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
     let asked = Arguments::parse(&OPTIONS, &VARIABLES, args)?;
-    if asked.has("steps") {
-        return Err(Failure::new("--steps cannot be honoured: the steps of a job are not recorded"));
-    }
     let filter = Filter::new(&asked)?;
-    asked.repeat(out, |out, is_last| {
-        let view = view::load(find::layout()?)?;
-        let is_one_missing =
-            filter.jobs.count == 1 && filter.jobs.ids().any(|id| !view.queue.jobs.contains_key(&id));
-        let wanted =
-            (is_one_missing || filter.states.iter().any(|state| !LIVE.contains(state))).then(|| Wanted {
-                since_s: now_ms() / 1000 - MIN_JOB_AGE_S,
-                jobs: filter.jobs.ids().collect(),
-                ..Wanted::default()
-            });
+    asked.repeat(out, |out, view, is_last| {
+        let since_s = now_ms() / 1000 - MIN_JOB_AGE_S;
+        let jobs = Selection::new(&filter.jobs, &view, since_s)?;
+        let is_one_missing = jobs.count == 1 && jobs.ids().any(|id| !view.queue.jobs.contains_key(&id));
+        let shows_ended = is_one_missing || filter.states.iter().any(|state| !LIVE.contains(state));
+        let wanted = shows_ended.then(|| Wanted { since_s, jobs: jobs.ids().collect(), ..Wanted::default() });
         let units = if asked.has("noconvert") { Units::Own } else { Units::Fitting };
         let listing = Listing::new(view, wanted.as_ref(), units)?;
-        let rows = listing.rows(&filter.jobs, false);
-        if is_one_missing && rows.is_empty() {
+        let mut rows = listing.rows(&jobs, false);
+        if is_one_missing && rows.is_empty() && !asked.has("steps") {
             return Err(unknown_job());
         }
-        write(out, &asked, &filter, rows)?;
+        rows.retain(|row| filter.selects(row));
+        if asked.has("steps") {
+            let mut steps = StepReader::new(&listing).running(&rows)?;
+            steps.retain(|step| jobs.names_whole(step.job) || jobs.names_step(step.job, &step.suffix()));
+            steps.retain(|step| {
+                filter.hosts.iter().next().is_none()
+                    || step.hosts.iter().any(|host| filter.hosts.contains(host))
+            });
+            let fields = step_fields::all();
+            let table = asked.table(STEP_FORMAT, &fields)?;
+            let steps = table::sort(steps, asked.value("sort").unwrap_or("P,i"), &fields)?;
+            return Ok(table.write(out, !asked.has("noheader"), &steps)?);
+        }
+        write(out, &asked, &listing, rows)?;
         if is_last {
             // Freeing ten thousand jobs one by one takes a tenth of the command's time.
             std::mem::forget(listing);
@@ -198,22 +222,24 @@ fn squeue(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
 fn write(
     out: &mut Output,
     asked: &Arguments,
-    filter: &Filter<'_>,
+    listing: &Listing,
     mut rows: Vec<JobRow<'_>>,
 ) -> Result<(), Failure> {
     let fields = fields::all();
-    let table = match asked.last_of(&["format", "Format"]) {
-        Some(("Format", format)) => Table::of_names(format, &fields),
-        Some((_, format)) => Table::of_letters(format, &fields),
-        None if asked.has("start") => Table::of_letters(START_FORMAT, &fields),
-        None if asked.has("long") => Table::of_letters(LONG_FORMAT, &fields),
-        None => Table::of_letters(DEFAULT_FORMAT, &fields),
-    }?;
-    rows.retain(|row| filter.selects(row));
+    let format = match () {
+        () if asked.has("start") => START_FORMAT,
+        () if asked.has("long") => LONG_FORMAT,
+        () => DEFAULT_FORMAT,
+    };
+    let table = asked.table(format, &fields)?;
+    // `Q` gives the order of `p`, and is cheaper.
+    let keys = asked.value("sort").unwrap_or(if asked.has("start") { "S" } else { "P,t,-Q" });
+    let order = Order::parse(keys, &fields)?;
+    if table.fields().chain(order.fields()).any(|field| fields::OF_FORECAST.contains(&field.name)) {
+        listing.forecast(&mut rows)?;
+    }
     if asked.has("array") {
         rows = rows.into_iter().flat_map(JobRow::each_task).collect();
     }
-    // `Q` gives the order of `p`, and is cheaper.
-    let order = asked.value("sort").unwrap_or(if asked.has("start") { "S" } else { "P,t,-Q" });
-    Ok(table.write(out, !asked.has("noheader"), &table::sort(rows, order, &fields)?)?)
+    Ok(table.write(out, !asked.has("noheader"), &order.sort(rows))?)
 }

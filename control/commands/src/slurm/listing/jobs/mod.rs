@@ -6,13 +6,13 @@
 //! 2. A reason is one word (`a_waiting_task_has_slurms_reason`).
 
 mod ends;
+mod resources;
 mod row;
 mod selection;
 mod stage;
 
 use std::cell::RefCell;
-use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::LazyLock;
 
@@ -21,18 +21,18 @@ use files::users;
 use plan::accounting::Entry;
 use plan::admission::is_named;
 use plan::config::queues::QueueConfig;
-use plan::config::resources::{LIMIT_MEMORY, Resource};
-use plan::planner::{self, Groups};
+use plan::config::resources::LIMIT_MEMORY;
+use plan::planner::{self, Groups, World};
 use plan::slurm::{SlurmJob, State};
-use plan::{Job, NewJob, Ranges, Request, Run, TaskId, Verdict};
+use plan::{Job, JobId, NewJob, Ranges, Request, Run, Share, TaskId, Verdict};
 use queue::accounting::Wanted;
 use queue::view::{Hosts, View};
 
 use super::forms::Units;
-use super::nodes::{is_down, time_limit_s};
 use crate::Failure;
 use ends::Ends;
 
+pub(crate) use resources::Resources;
 pub(crate) use row::JobRow;
 pub(crate) use selection::Selection;
 pub(crate) use stage::{Stage, state_codes};
@@ -41,7 +41,7 @@ pub(crate) use stage::{Stage, state_codes};
 static NO_OPTIONS: LazyLock<SlurmJob> = LazyLock::new(SlurmJob::default);
 /// The planner's priorities are fractions, and Slurm's are whole numbers.
 const PRIORITY_SCALE: f64 = 1e6;
-/// The reason of a task that only waits for its turn. The first of them in each partition has `Resources`.
+/// The reason of a task that nothing holds, until [`Listing::forecast`] has given the true one.
 const PRIORITY: &str = "Priority";
 const NO_REASON: &str = "None";
 
@@ -51,8 +51,6 @@ struct Prospect {
     /// Several, if it waits for any of them.
     partition: String,
     time_limit_s: Option<u64>,
-    /// The reason of a Slurm job that none of its partitions can start.
-    obstacle: Option<&'static str>,
 }
 
 impl Prospect {
@@ -65,17 +63,9 @@ impl Prospect {
             let limits = queues.iter().map(|queue| planner::duration_s(request, queue));
             limits.max_by_key(|limit| limit.unwrap_or(u64::MAX)).flatten()
         };
-        let asked_s = request.amount("h_rt").filter(|limit| *limit > 0);
-        let is_too_short = |queue: &&QueueConfig| {
-            queue.forms().all(|form| time_limit_s(&form).is_some_and(|limit| Some(limit) < asked_s))
-        };
         Prospect {
             partition: shown.map(|queue| queue.name.as_str()).collect::<Vec<_>>().join(","),
-            time_limit_s: asked_s.or_else(longest),
-            obstacle: match queues.iter().all(|queue| is_down(view, queue)) {
-                true => Some("PartitionDown"),
-                false => queues.iter().all(is_too_short).then_some("PartitionTimeLimit"),
-            },
+            time_limit_s: request.amount("h_rt").filter(|limit| *limit > 0).or_else(longest),
         }
     }
 }
@@ -140,36 +130,24 @@ impl Listing {
         let priority_of = |new: &NewJob| {
             ranks.get(&new.id).map_or_else(|| self.plain_priority(new.priority), |rank| scaled(rank.priority))
         };
-        let blank_of = |job: &'a Job| JobRow {
-            job: Some(job),
-            priority: priority_of(&job.new),
-            ..JobRow::of_job(self, &job.new)
-        };
         rows.reserve(if jobs.count == 0 { view.queue.jobs.len() } else { 0 });
         for job in view.queue.jobs.values().filter(|job| jobs.has(job.new.id)) {
-            let blank = blank_of(job);
+            let blank =
+                JobRow { job: Some(job), priority: priority_of(&job.new), ..JobRow::of_job(self, &job.new) };
             rows.extend(job.runs.iter().map(|(task, run)| blank.clone().running(*task, run)));
             blank.add_waiting(job, rows);
         }
-        let mut firsts: BTreeMap<String, (u32, Reverse<usize>)> = BTreeMap::new();
-        for (place, row) in rows.iter().enumerate().filter(|(_, row)| row.reason == PRIORITY) {
-            let own = (row.priority, Reverse(place));
-            if firsts.get(&row.partition).is_none_or(|first| own > *first) {
-                firsts.insert(row.partition.clone(), own);
-            }
+    }
+
+    /// Asks the planner why the tasks wait that nothing holds, and when they will start. That reads all hosts and takes a
+    /// planning pass, so a command calls it only for a column that shows the answer.
+    pub fn forecast(&self, rows: &mut [JobRow<'_>]) -> Result<(), Failure> {
+        if rows.iter().any(|row| row.reason == PRIORITY) {
+            let hosts = self.view.hosts()?;
+            let groups = self.view.groups_of(self.view.queue.counts().keys().copied());
+            forecast(self.view.world(&hosts, &groups), rows);
         }
-        for (partition, (priority, Reverse(place))) in firsts {
-            let own = (priority, Reverse(rows[place].id));
-            let is_ahead = |new: &NewJob| !jobs.has(new.id) && (priority_of(new), Reverse(new.id)) > own;
-            let competes = |job: &'a Job| {
-                let mut others = Vec::new();
-                blank_of(job).add_waiting(job, &mut others);
-                others.iter().any(|other| other.reason == PRIORITY && other.partition == partition)
-            };
-            if !view.queue.jobs.values().filter(|job| is_ahead(&job.new)).any(competes) {
-                rows[place].reason = "Resources";
-            }
-        }
+        Ok(())
     }
 
     fn prospect(&self, new: &NewJob) -> Rc<Prospect> {
@@ -214,6 +192,18 @@ impl Listing {
     }
 }
 
+fn forecast(world: World<'_>, rows: &mut [JobRow<'_>]) {
+    let ids: BTreeSet<JobId> = rows.iter().filter(|row| row.reason == PRIORITY).map(|row| row.id).collect();
+    let answers = planner::why_waiting(world, ids);
+    for row in rows.iter_mut().filter(|row| row.reason == PRIORITY) {
+        if let Some(waiting) = answers.get(&row.id) {
+            row.reason = waiting.reason;
+            row.planned_start_s = waiting.start_ms.map(|start_ms| start_ms / 1000);
+            row.planned_hosts.clone_from(&waiting.hosts);
+        }
+    }
+}
+
 /// Only a held job has the priority 0.
 fn scaled(priority: f64) -> u32 {
     ((priority * PRIORITY_SCALE) as u32).max(1)
@@ -236,8 +226,7 @@ impl<'a> JobRow<'a> {
     fn of_job(listing: &'a Listing, new: &'a NewJob) -> JobRow<'a> {
         let (request, options) = (&*new.request, new.slurm.as_deref().unwrap_or(&NO_OPTIONS));
         let prospect = listing.prospect(new);
-        let spread = request.parallel.as_ref().and_then(|pe| pe.min.checked_div(pe.per_host?));
-        let nodes = options.nodes.or(spread).unwrap_or(1).max(1);
+        let nodes = options.nodes.unwrap_or_else(|| request.least_hosts()).max(1);
         let memory = LIMIT_MEMORY.into_iter().find_map(|name| Some((request.amount(name)?, name)));
         JobRow {
             listing,
@@ -254,7 +243,7 @@ impl<'a> JobRow<'a> {
             hosts: Vec::new(),
             cpus: request.slots().0,
             nodes,
-            gpus: request.amount(Resource::GPU).unwrap_or(0).saturating_mul(nodes.into()),
+            gpus: request.least_gpus().max(request.least_gpus_per_host().saturating_mul(nodes.into())),
             memory: memory.map(|(bytes, name)| (bytes, request.per_host.contains(name))),
             time_limit_s: prospect.time_limit_s,
             priority: listing.plain_priority(new.priority),
@@ -264,6 +253,8 @@ impl<'a> JobRow<'a> {
             submitted_s: new.submitted_ms / 1000,
             started_s: None,
             ended_s: None,
+            planned_start_s: None,
+            planned_hosts: Vec::new(),
             options,
             new: Some(new),
             job: None,
@@ -288,7 +279,7 @@ impl<'a> JobRow<'a> {
             hosts: shares.iter().map(|share| share.host.as_str()).collect(),
             cpus: run.allocation.slots(),
             nodes: shares.len() as u32,
-            gpus: shares.iter().filter_map(|share| share.consumed.get(Resource::GPU)).sum(),
+            gpus: shares.iter().map(Share::gpu_count).sum(),
             time_limit_s: run.allocation.duration_s,
             restarts: run.restarts(),
             started_s: Some(run.since_ms / 1000),
@@ -307,7 +298,7 @@ impl<'a> JobRow<'a> {
         } else if view.incoming.contains(&new.id) {
             NO_REASON
         } else {
-            self.listing.prospect(new).obstacle.filter(|_| new.slurm.is_some()).unwrap_or(PRIORITY)
+            PRIORITY
         }
     }
 
@@ -371,7 +362,7 @@ impl<'a> JobRow<'a> {
             State::Timeout => "TimeLimit",
             State::OutOfMemory => "OutOfMemory",
             State::NodeFail => "NodeDown",
-            State::Completed | State::Cancelled | State::Requeued => NO_REASON,
+            State::Completed | State::Cancelled | State::Requeued | State::Preempted => NO_REASON,
         };
         JobRow {
             listing,
@@ -398,6 +389,8 @@ impl<'a> JobRow<'a> {
             submitted_s: entry.submitted_s,
             started_s: entry.started_s,
             ended_s: Some(entry.ended_s),
+            planned_start_s: None,
+            planned_hosts: Vec::new(),
             options,
             new: None,
             job: None,
@@ -412,7 +405,7 @@ impl<'a> JobRow<'a> {
 mod tests {
     use files::layout::Layout;
     use plan::planner::testing::{Bench, new_job};
-    use plan::{Command, Exit, JobId, TaskRange};
+    use plan::{Command, Exit, TaskRange};
 
     use super::*;
 
@@ -425,19 +418,26 @@ mod tests {
             incoming: Default::default(),
             vms: Default::default(),
             lines,
+            cluster_version: files::version::SCHEDULER_5,
         }
     }
 
     fn rows(bench: Bench, lines: Vec<String>, has_earlier_runs: bool) -> Vec<String> {
         let dir = tempfile::tempdir().unwrap();
+        let hosts = bench.hosts.clone();
         let view = view_of(dir.path(), bench, lines);
         let listing = Listing::new(view, Some(&Wanted::default()), Units::default()).unwrap();
         let show = |row: &JobRow<'_>| format!("{} {} {}", row.id_text(), row.stage.code(), row.reason);
-        let listed =
-            |jobs: &Selection| listing.rows(jobs, has_earlier_runs).iter().map(show).collect::<Vec<_>>();
+        let listed = |jobs: &Selection| {
+            let mut rows = listing.rows(jobs, has_earlier_runs);
+            forecast(listing.view.world(&hosts, &Groups::new()), &mut rows);
+            rows.iter().map(show).collect::<Vec<_>>()
+        };
         let all = listed(&Selection::default());
         // A job has the same rows when it is the only one that is asked for.
-        let each = (1..10).flat_map(|job| listed(&Selection::parse(&[&job.to_string()]).unwrap()));
+        let only =
+            |job: u32| Selection::new(&Selection::words(&[&job.to_string()]).unwrap(), &listing.view, 0);
+        let each = (1..10).flat_map(|job| listed(&only(job).unwrap()));
         assert_eq!(each.collect::<Vec<_>>(), all);
         all
     }
@@ -464,6 +464,7 @@ mod tests {
             let lines = lines.map(|(place, status, verdict)| line(place, status, verdict));
             bench.end(keys[0], 0);
             bench.end(keys[1], 3);
+            bench.dispatch();
             let job = bench.submit(new_job(8, None));
             bench.command(1000, &Command::Delete { job, tasks: None, force: false }).unwrap();
             rows(bench, lines.into(), has_earlier_runs)
@@ -473,7 +474,9 @@ mod tests {
             "7_0 CD None",
             "7_1 F NonZeroExitCode",
             "7_2 R None",
-            "7_[3-5] PD Resources",
+            "7_3 R None",
+            "7_4 R None",
+            "7_[5] PD Resources",
             "8 CA None",
         ];
         assert_eq!(listed(true), all);
@@ -502,6 +505,8 @@ mod tests {
         bench.submit(new_job(2, None));
         let keys = bench.dispatch();
         bench.end(keys[1], 100);
+        bench.submit(new_job(8, None));
+        bench.dispatch();
         bench
             .command(
                 1000,
@@ -529,6 +534,7 @@ mod tests {
             "5 PD JobHeldAdmin",
             "6 PD Priority",
             "7 PD Resources",
+            "8 R None",
         ];
         assert_eq!(rows(bench, Vec::new(), false), expected);
     }

@@ -4,14 +4,14 @@ use std::path::Path;
 
 use files::host_list;
 use files::names::HostNames;
-use plan::accounting::Entry;
+use plan::accounting::{Details, Entry};
+use plan::config::qos::NORMAL;
 use plan::config::resources::Value;
-use plan::slurm::{SlurmJob, State, raw_id};
+use plan::slurm::{SlurmJob, State};
 use plan::{Job, JobId, NewJob, Ranges, Run, TaskId};
 use queue::slurm::{FileNames, default_output, file_name};
 
 use super::{Listing, NO_OPTIONS, Stage, partitions};
-use crate::slurm::listing::entries;
 use crate::slurm::listing::forms::task_list;
 
 /// One task, or several of one array.
@@ -47,6 +47,9 @@ pub(crate) struct JobRow<'a> {
     pub submitted_s: i64,
     pub started_s: Option<i64>,
     pub ended_s: Option<i64>,
+    /// When and where the planner expects it to start. Only [`Listing::forecast`] sets them.
+    pub planned_start_s: Option<i64>,
+    pub planned_hosts: Vec<String>,
     pub options: &'a SlurmJob,
     /// Set unless the row comes from the accounting.
     pub new: Option<&'a NewJob>,
@@ -85,7 +88,39 @@ impl<'a> JobRow<'a> {
     }
 
     pub fn raw_id(&self) -> u64 {
-        raw_id(self.id, self.task())
+        let of_entry = || self.entry.map(|entry| entry.raw_id(self.task()));
+        self.new.map(|new| new.raw_id(self.task())).or_else(of_entry).unwrap_or(self.id.0)
+    }
+
+    /// What the accounting has of a Slurm job.
+    pub fn details(&self) -> Option<&'a Details> {
+        self.entry?.slurm.as_ref()
+    }
+
+    /// Whether `sbatch`, `srun` or `salloc` has submitted it.
+    pub fn is_slurm(&self) -> bool {
+        self.new.is_some_and(|new| new.slurm.is_some()) || self.details().is_some()
+    }
+
+    /// See [`Run::run`].
+    pub fn run_number(&self) -> Option<u32> {
+        self.run.map(|run| run.run).or_else(|| self.details().map(|details| details.run))
+    }
+
+    pub fn qos(&self) -> &'a str {
+        match (self.run, self.new) {
+            (Some(run), _) => run.allocation.qos_name(),
+            (None, Some(new)) => self.listing.view.settings.qos_name(new),
+            (None, None) => self.details().map_or(NORMAL, Details::qos_name),
+        }
+    }
+
+    pub fn reservation(&self) -> Option<&'a str> {
+        match (self.run, self.new) {
+            (Some(run), _) => run.allocation.reservation.as_deref(),
+            (None, Some(new)) => self.listing.view.settings.reservation_name(&new.request),
+            (None, None) => self.details()?.reservation.as_deref(),
+        }
     }
 
     pub fn uid(&self) -> Option<u32> {
@@ -134,12 +169,13 @@ impl<'a> JobRow<'a> {
 
     /// Its start, or the earliest that is known. A task that has ended without running starts at its end.
     pub fn expected_start_s(&self) -> Option<i64> {
-        self.started_s.or(self.ended_s).or_else(|| self.begin_s())
+        self.started_s.or(self.ended_s).or(self.planned_start_s).or_else(|| self.begin_s())
     }
 
     /// Its end, or the end of its time limit.
     pub fn expected_end_s(&self) -> Option<i64> {
-        self.ended_s.or_else(|| self.started_s?.checked_add_unsigned(self.time_limit_s?))
+        self.ended_s
+            .or_else(|| self.started_s.or(self.planned_start_s)?.checked_add_unsigned(self.time_limit_s?))
     }
 
     /// The exit status and the signal.
@@ -177,39 +213,9 @@ impl<'a> JobRow<'a> {
         self.cpus_per_task().saturating_mul(self.options.tasks_per_node.unwrap_or(1))
     }
 
-    /// The memory for each host or each CPU, as it was requested.
-    pub fn min_memory(&self) -> String {
-        self.listing.units.mib(self.memory.map_or(0, |(bytes, _)| bytes))
-    }
-
-    /// The requested memory on all its hosts.
-    pub fn total_memory(&self) -> Option<String> {
-        let (bytes, is_per_host) = self.memory?;
-        let times = if is_per_host { self.nodes } else { self.cpus };
-        Some(self.listing.units.mib(bytes.saturating_mul(times.into())))
-    }
-
-    /// Its trackable resources, in the order of `squeue`.
-    pub fn resources(&self) -> Vec<String> {
-        let each = [
-            Some(format!("cpu={}", self.cpus)),
-            self.total_memory().map(|memory| format!("mem={memory}")),
-            Some(format!("node={}", self.nodes)),
-            Some(format!("billing={}", self.cpus)),
-            (self.gpus > 0).then(|| format!("gres/gpu={}", self.gpus)),
-        ];
-        each.into_iter().flatten().collect()
-    }
-
-    /// Such as `gres:gpu:2`.
-    pub fn resources_per_node(&self) -> Option<String> {
-        let gpus = (self.gpus > 0).then(|| format!("gres:gpu:{}", self.gpus / u64::from(self.nodes.max(1))));
-        let typed: Vec<String> = entries(&self.options.gres).map(|one| format!("gres:{one}")).collect();
-        if typed.is_empty() { gpus } else { Some(typed.join(",")) }
-    }
-
     pub fn is_batch(&self) -> bool {
         self.new.is_none_or(|new| !new.request.interactive)
+            && self.details().is_none_or(|details| !details.is_interactive)
     }
 
     pub fn may_be_requeued(&self) -> bool {
@@ -239,6 +245,7 @@ impl<'a> JobRow<'a> {
         let recorded = (or(&options.stdin, "/dev/null"), stdout, or(&options.stderr, stdout));
         let (stdin, stdout, stderr) = self.new.map_or(recorded, queue::slurm::output);
         let names = FileNames {
+            id: self.raw_id(),
             job: self.id,
             task: self.task(),
             name: self.name,

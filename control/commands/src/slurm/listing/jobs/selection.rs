@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use plan::{JobId, Ranges};
+use queue::view::View;
 
 use super::JobRow;
 use crate::Failure;
@@ -13,26 +14,57 @@ use crate::slurm::JobRef;
 pub(crate) struct Selection {
     /// The task numbers of each job; `None` for all.
     jobs: BTreeMap<JobId, Option<Ranges>>,
-    /// The words that named them, with repetitions.
+    /// The same for the words that name no step.
+    whole: BTreeMap<JobId, Option<Ranges>>,
+    /// The words that name a step.
+    steps: Vec<JobRef>,
+    /// The number of all words, with repetitions.
     pub count: usize,
-    /// The steps that they name.
-    pub steps: Vec<String>,
+}
+
+fn add(jobs: &mut BTreeMap<JobId, Option<Ranges>>, word: &JobRef) {
+    match (jobs.entry(word.job).or_insert_with(|| Some(Ranges::default())), &word.tasks) {
+        (Some(known), Some(tasks)) => known.unite(tasks),
+        (known, _) => *known = None,
+    }
+}
+
+/// Whether some tasks of a row's job, or all, include one of the row.
+fn includes(wanted: Option<&Ranges>, row: &JobRow<'_>) -> bool {
+    wanted.is_none_or(|wanted| row.tasks.iter().flat_map(Ranges::iter).any(|task| wanted.contains(task)))
 }
 
 impl Selection {
-    pub fn parse(lists: &[&str]) -> Result<Selection, Failure> {
-        let mut selection = Selection::default();
-        for word in lists.iter().flat_map(|list| JobRef::split(list)) {
-            let JobRef { job, tasks, step } =
-                JobRef::parse(word).ok_or_else(|| Failure::new(format!("Invalid job id: {word}")))?;
-            match (selection.jobs.entry(job).or_insert_with(|| Some(Ranges::default())), tasks) {
-                (Some(known), Some(tasks)) => known.unite(&tasks),
-                (known, _) => *known = None,
+    /// Reads the words of some lists.
+    pub fn words(lists: &[&str]) -> Result<Vec<JobRef>, Failure> {
+        let read = |word| JobRef::parse(word).ok_or_else(|| Failure::new(format!("Invalid job id: {word}")));
+        lists.iter().flat_map(|list| JobRef::split(list)).map(read).collect()
+    }
+
+    /// The own number of a task counts only if the task has not ended before `since_s`.
+    pub fn new(words: &[JobRef], view: &View, since_s: i64) -> Result<Selection, Failure> {
+        let mut selection = Selection { count: words.len(), ..Selection::default() };
+        for word in JobRef::resolve_all(words, view, since_s)? {
+            add(&mut selection.jobs, &word);
+            match word.step {
+                Some(_) => selection.steps.push(word),
+                None => add(&mut selection.whole, &word),
             }
-            selection.count += 1;
-            selection.steps.extend(step);
         }
         Ok(selection)
+    }
+
+    /// Whether it means a row with all its steps.
+    pub fn names_whole(&self, row: &JobRow<'_>) -> bool {
+        self.whole.get(&row.id).map_or(self.count == 0, |tasks| includes(tasks.as_ref(), row))
+    }
+
+    /// Whether a word names this step of a row.
+    pub fn names_step(&self, row: &JobRow<'_>, step: &str) -> bool {
+        let means = |word: &JobRef| {
+            word.job == row.id && word.step.as_deref() == Some(step) && includes(word.tasks.as_ref(), row)
+        };
+        self.steps.iter().any(means)
     }
 
     pub fn ids(&self) -> impl Iterator<Item = JobId> {
@@ -46,11 +78,7 @@ impl Selection {
 
     /// Whether it means some task of a row.
     pub fn touches(&self, row: &JobRow<'_>) -> bool {
-        match (self.jobs.get(&row.id), &row.tasks) {
-            (Some(None), _) => true,
-            (Some(Some(wanted)), Some(tasks)) => tasks.iter().any(|task| wanted.contains(task)),
-            _ => self.jobs.is_empty(),
-        }
+        self.jobs.get(&row.id).map_or(self.jobs.is_empty(), |tasks| includes(tasks.as_ref(), row))
     }
 
     /// Keeps the rows that are meant. A task that is named gets a row of its own.

@@ -71,6 +71,16 @@ impl Stage {
         self.words().1
     }
 
+    /// Whether the scheduler has ended the run. Only its steps then show the signal.
+    pub fn is_imposed(self) -> bool {
+        matches!(
+            self,
+            Stage::Ended(
+                State::Cancelled | State::Timeout | State::Requeued | State::Preempted | State::NodeFail
+            )
+        )
+    }
+
     fn words(self) -> (&'static str, &'static str) {
         match self {
             Stage::Pending => STATES[0],

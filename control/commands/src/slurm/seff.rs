@@ -1,0 +1,141 @@
+//! `seff`: how much of its CPUs and memory a job has used. The lines are those of Slurm's script, which tools parse.
+
+use std::ffi::OsString;
+use std::io::Write;
+use std::process::ExitCode;
+
+use plan::slurm::State;
+use queue::accounting::Wanted;
+
+use super::listing::Arguments;
+use super::listing::forms::{Units, long_duration};
+use super::listing::jobs::{JobRow, Listing, Selection, Stage};
+use super::listing::steps::StepReader;
+use crate::options::getopt::{Known, Takes};
+use crate::{Failure, Output};
+
+const HELP: &str = "\
+usage: seff JOB
+
+Shows how much of its CPUs and its memory a job has used. JOB can be a task, such as 12_3. An array shows each task.
+The figures of a job that runs are up to 30 seconds old.
+
+  -h, --help     this text
+  -v, --version  the version
+";
+
+const OPTIONS: [Known; 2] = [("help", Some('h'), Takes::Nothing), ("version", Some('v'), Takes::Nothing)];
+
+/// Runs `seff` with the arguments behind its name.
+pub(super) fn main(args: Vec<OsString>) -> ExitCode {
+    super::run("seff", args, HELP, seff)
+}
+
+/// Such as `1.50 GB`.
+fn size(bytes: u64) -> String {
+    let units = [(50, 'P'), (40, 'T'), (30, 'G'), (20, 'M')];
+    let larger = units.into_iter().find(|(shift, _)| bytes >> shift > 0);
+    let (shift, unit) = larger.unwrap_or(if bytes == 0 { (20, 'M') } else { (10, 'K') });
+    format!("{:.2} {unit}B", bytes as f64 / (1u64 << shift) as f64)
+}
+
+fn percent(part: u64, whole: u64) -> String {
+    format!("{:.2}%", if whole == 0 { 0.0 } else { part as f64 * 100.0 / whole as f64 })
+}
+
+fn write_job(out: &mut Output, row: &JobRow<'_>) -> Result<(), Failure> {
+    writeln!(out, "Job ID: {}", row.raw_id())?;
+    if row.tasks.is_some() {
+        writeln!(out, "Array Job ID: {}", row.id_text())?;
+    }
+    writeln!(out, "Cluster: {}", row.listing.view.settings.cluster_name())?;
+    writeln!(out, "User/Group: {}/{}", row.owner, row.group)?;
+    match row.stage {
+        Stage::Ended(state) => {
+            let code = if row.stage.is_imposed() || state == State::OutOfMemory { 0 } else { row.exit().0 };
+            writeln!(out, "State: {} (exit code {code})", state.name())?;
+        }
+        Stage::Completing => writeln!(out, "State: {}", Stage::Running.name())?,
+        stage => writeln!(out, "State: {}", stage.name())?,
+    }
+    if row.cpus == 1 {
+        writeln!(out, "Cores: 1")?;
+    } else {
+        writeln!(out, "Nodes: {}\nCores per node: {}", row.nodes, row.cpus / row.nodes.max(1))?;
+    }
+    Ok(())
+}
+
+fn write_usage(out: &mut Output, row: &JobRow<'_>, reader: &mut StepReader) -> Result<(), Failure> {
+    let usage = reader.usage_of(row)?;
+    let steps = reader.of(row)?;
+    // While a job runs, the reports of its steps can be newer than those of its hosts.
+    let of_steps_ms = steps.iter().map(|step| step.cpu_ms()).fold(0, u64::saturating_add);
+    let cpu_s = usage.user_ms.saturating_add(usage.system_ms).max(of_steps_ms).saturating_add(500) / 1000;
+    let core_s = row.elapsed_s().saturating_mul(row.cpus.into());
+    writeln!(out, "CPU Utilized: {}", long_duration(cpu_s))?;
+    writeln!(out, "CPU Efficiency: {} of {} core-walltime", percent(cpu_s, core_s), long_duration(core_s))?;
+    writeln!(out, "Job Wall-clock time: {}", long_duration(row.elapsed_s()))?;
+
+    let largest = steps.iter().max_by_key(|step| step.usage.total_rss_bytes);
+    let used = usage.total_rss_bytes.max(largest.map_or(0, |step| step.usage.max_rss_bytes));
+    let requested = row.total_memory_bytes().unwrap_or(0);
+    let efficiency = format!("Memory Efficiency: {} of {}", percent(used, requested), size(requested));
+    if largest.is_some_and(|step| step.tasks == 1) {
+        writeln!(out, "Memory Utilized: {}\n{efficiency}", size(used))?;
+    } else {
+        let (each, is_per_host) = row.memory.unwrap_or((0, true));
+        let unit = if is_per_host { "node" } else { "core" };
+        writeln!(out, "Memory Utilized: {} (estimated maximum)", size(used))?;
+        writeln!(out, "{efficiency} ({}/{unit})", size(each))?;
+    }
+    if row.ended_s.is_none() {
+        writeln!(out, "WARNING: Efficiency statistics may be misleading for RUNNING jobs.")?;
+    }
+    Ok(())
+}
+
+fn seff(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
+    let asked = Arguments::parse(&OPTIONS, &[], args)?;
+    let word = match &asked.words[..] {
+        _ if asked.has("help") => return Ok(out.write_all(HELP.as_bytes())?),
+        _ if asked.has("version") => return Ok(writeln!(out, "{}", super::VERSION)?),
+        [word] => word,
+        _ => return Err(Failure::new("give one job (seff --help says more)")),
+    };
+    let words = Selection::words(&[word])?;
+    if words.is_empty() || words.iter().any(|word| word.step.is_some()) {
+        return Err(Failure::new(format!("Invalid job id: {word}")));
+    }
+    let view = asked.view()?;
+    let jobs = Selection::new(&words, &view, 0)?;
+    let wanted = Wanted { jobs: jobs.ids().collect(), ..Wanted::default() };
+    let listing = Listing::new(view, Some(&wanted), Units::Fitting)?;
+    let rows = listing.rows(&jobs, false);
+    if rows.is_empty() {
+        return Err(Failure::verbatim("Job not found.", 2));
+    }
+    let mut reader = StepReader::with_live_usage(&listing);
+    for (place, row) in rows.iter().enumerate() {
+        if place > 0 {
+            writeln!(out)?;
+        }
+        write_job(out, row)?;
+        match row.stage {
+            Stage::Pending => writeln!(out, "Efficiency not available for jobs in the PENDING state.")?,
+            _ => write_usage(out, row, &mut reader)?,
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_and_shares_have_two_decimals() {
+        assert_eq!([0, 2048, 100 << 20, 3 << 29].map(size), ["0.00 MB", "2.00 KB", "100.00 MB", "1.50 GB"]);
+        assert_eq!([percent(1, 3), percent(5, 0)], ["33.33%", "0.00%"]);
+    }
+}
