@@ -110,11 +110,19 @@ pub fn signal_all(processes: &[Pid], signal: Signal) -> usize {
 /// # Errors
 /// `ResourceBusy` if processes remain after two seconds.
 pub fn remove_cgroup(dir: &Path) -> io::Result<()> {
+    // Another process may remove a cgroup of the tree at the same time.
+    let remove = |dir: &Path| match std::fs::remove_dir(dir) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        result => result,
+    };
+    // Most are empty.
+    if remove(dir).is_ok() {
+        return Ok(());
+    }
     let begun = Instant::now();
     loop {
         signal_all(&cgroup_members(dir), Signal::KILL);
-        match subtree(dir).iter().try_for_each(std::fs::remove_dir) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        match subtree(dir).iter().try_for_each(|dir| remove(dir)) {
             Err(error) if error.kind() == ErrorKind::ResourceBusy && begun.elapsed() < KILL_WITHIN => {}
             result => return result,
         }
