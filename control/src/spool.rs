@@ -5,6 +5,7 @@
 //! boot                 id of the boot that has written the unsynced files
 //! lock                 flock'ed by the agent
 //! agent                the options of the last agent, for the host's shutdown
+//! ssh                  exists while `ssh_needs_job` is on, and names the operators
 //! services/NAME.log    the output of a service
 //! events/RUN.exit      touched by supervisors, to wake the agent
 //! runs/RUN/work        what to run: everything, sealed
@@ -12,7 +13,8 @@
 //! runs/RUN/kill        the run is to end; after a warning signal if the file is not empty
 //! runs/RUN/evict       the run is to save its state and end
 //! runs/RUN/suspend     the run is to be stopped while this exists
-//! runs/RUN/amendments  the signals of `scancel`, and a new time limit
+//! runs/RUN/amendments  the signals of `scancel`, a new time limit, and the grace time of a preemption
+//! runs/RUN/cgroups     the cgroups of the job, if it has any
 //! runs/RUN/shutdown    the host shuts down; the grace period in milliseconds
 //! runs/RUN/tmp/        `TMPDIR` of the commands that begin with `root@`
 //! runs/RUN/started     written before the job is started
@@ -21,8 +23,8 @@
 //! runs/RUN/log         the shepherd's log
 //! ```
 //!
-//! The files of an offered run are not synced, because the report of its taking is on the mount. A power failure can thus
-//! lose or damage them. The files of a run that was assigned below cluster version 4 are durable before they count.
+//! The files of a run are not synced, because the report of its taking is on the mount. A power failure can thus lose or
+//! damage them.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::os::unix::fs::OpenOptionsExt;
@@ -49,6 +51,8 @@ const STARTED: Kind = Kind { name: "started", version: 1 };
 /// Version 2 adds `peak_bytes`.
 const EXIT: Kind = Kind { name: "exit", version: 2 };
 const AMENDMENTS: Kind = Kind { name: "amendments", version: 1 };
+const CGROUPS: Kind = Kind { name: "cgroups", version: 1 };
+const SSH: Kind = Kind { name: "ssh", version: 1 };
 
 /// Changes with each boot of the host.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
@@ -92,7 +96,7 @@ pub(crate) struct Work {
     #[serde(default)]
     pub grant: Grant,
     pub spec: Spec,
-    /// The host reports that it has taken the run before it begins it.
+    /// Always true. An agent or a shepherd of release 0.3.0 reads it after a downgrade.
     #[serde(default, skip_serializing_if = "plan::request::is_default")]
     pub is_offered: bool,
 }
@@ -177,6 +181,60 @@ pub(crate) fn write_amendments(disk: &Disk, dir: &Path, amendments: &Amendments)
 /// Reads them. `None` if it has none, or if they cannot be read now: its shepherd tries again every second.
 pub(crate) fn read_amendments(dir: &Path) -> Option<Amendments> {
     sealed::read_json(AMENDMENTS, &dir.join(AMENDMENTS.name)).ok().flatten()
+}
+
+/// The cgroups of a run, as its shepherd has made them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Membership {
+    /// The job's user.
+    pub uid: u32,
+    /// Every process of the job joins all of these.
+    pub dirs: Vec<PathBuf>,
+    /// Whether they limit its memory and CPU time.
+    pub has_limits: bool,
+    /// The cgroups in which the user makes those of steps.
+    pub steps: Vec<PathBuf>,
+    /// The shepherd's own cgroups that only systemd reads.
+    pub of_unit: Vec<PathBuf>,
+}
+
+/// Records the cgroups of the run in `dir`.
+pub(crate) fn write_membership(dir: &Path, membership: &Membership) -> Result<()> {
+    write(&Disk::default(), dir, CGROUPS.name, &sealed::seal_json(CGROUPS, membership)?, false)
+}
+
+/// The cgroups of the run in `dir`. A run without a record has none.
+pub(crate) fn read_membership(dir: &Path) -> Result<Membership> {
+    Ok(sealed::read_json(CGROUPS, &dir.join(CGROUPS.name))?.unwrap_or_default())
+}
+
+/// What a login needs to know of the settings while `ssh_needs_job` is on.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SshRule {
+    /// They need no job.
+    pub operators: Vec<String>,
+}
+
+/// Turns the rule for ssh on or off, durably. It writes only what has changed.
+pub(crate) fn write_ssh_rule(spool: &Path, rule: Option<&SshRule>) -> Result<()> {
+    if read_ssh_rule(spool).is_ok_and(|saved| saved.as_ref() == rule) {
+        return Ok(());
+    }
+    let disk = Disk::default();
+    match rule {
+        Some(rule) => write(&disk, spool, SSH.name, &sealed::seal_json(SSH, rule)?, true),
+        None => disk.remove(&spool.join(SSH.name)).and_then(|()| disk.sync_dir(spool)),
+    }
+}
+
+/// `None` while the rule is off.
+pub(crate) fn read_ssh_rule(spool: &Path) -> Result<Option<SshRule>> {
+    sealed::read_json(SSH, &spool.join(SSH.name))
+}
+
+/// Whether the rule for ssh is on in the spool of the run in `dir`.
+pub(crate) fn has_ssh_rule(dir: &Path) -> bool {
+    dir.parent().is_some_and(|runs| runs.with_file_name(SSH.name).exists())
 }
 
 /// Orders the run in `dir` to end because its host shuts down.
@@ -320,7 +378,7 @@ impl Spool {
             .map_err(|e| Error::Config(format!("a run can't be written as JSON: {e}")))?;
         content.push(b'\n');
         content.extend_from_slice(script);
-        self.add_dir(disk, key, "work", &sealed::seal(WORK, &content), !work.is_offered)
+        self.add_dir(disk, key, "work", &sealed::seal(WORK, &content), false)
     }
 
     /// Accepts a run that is over before it began.

@@ -1,4 +1,4 @@
-//! The arguments of `brickyard master`, of `brickyard agent`, of `brickyard end-jobs` and of the agent's supervisors.
+//! The arguments of `brickyard master`, `agent`, `end-jobs` and `ssh-rule`, and of the agent's supervisors.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -90,6 +90,25 @@ impl EndJobsOptions {
     pub fn run(&self) -> Result<ExitCode> {
         self.parent.tie(Signal::KILL)?;
         control::agent::end_jobs(&self.spool, self.grace.unwrap_or(control::agent::SHUTDOWN_GRACE))?;
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+/// Options of `brickyard ssh-rule`.
+#[derive(Debug, Clone, Args)]
+pub struct SshRuleOptions {
+    /// The agent's local directory
+    #[arg(long, value_name = "DIR", default_value = SPOOL)]
+    spool: PathBuf,
+}
+
+impl SshRuleOptions {
+    /// Runs the command.
+    ///
+    /// # Errors
+    /// See [`control::shepherd::check_login`].
+    pub fn run(&self) -> Result<ExitCode> {
+        control::shepherd::check_login(&self.spool)?;
         Ok(ExitCode::SUCCESS)
     }
 }

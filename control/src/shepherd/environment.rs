@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use files::layout::Layout;
+use ha::stream::CGROUPS_VARIABLE;
 use plan::config::hosts::ARCH;
 use queue::paths::QueuePaths;
 use queue::variables::{self, RUN, SNAPSHOT};
 
-use super::{dialects, scratch, slurm};
+use super::{binding, dialects, gpus, scratch, slurm};
 use crate::spool::Work;
 
 /// Where programs are found when the job doesn't say otherwise.
@@ -32,6 +33,8 @@ pub(crate) struct JobPaths {
     pub script: String,
     pub spool: String,
     pub tmpdir: String,
+    /// The cgroups in which `srun` makes those of steps.
+    pub step_cgroups: Vec<String>,
 }
 
 /// The whole environment, on top of the variables that the user has `exported`.
@@ -40,9 +43,24 @@ pub(crate) fn build(
     places: &JobPaths,
     exported: BTreeMap<String, String>,
 ) -> BTreeMap<String, String> {
-    if let Some(options) = slurm::options(work) {
-        return slurm::environment(work, options, places, exported);
-    }
+    let mut env = match slurm::options(work) {
+        Some(options) => slurm::environment(work, options, places, exported),
+        None => of_qsub(work, places, exported),
+    };
+    // Those of the job that has submitted this one would take its steps.
+    env.remove(CGROUPS_VARIABLE);
+    let cgroups =
+        (!places.step_cgroups.is_empty()).then(|| (CGROUPS_VARIABLE, places.step_cgroups.join(":")));
+    let cores = binding::variable(work).map(|cpus| ("SGE_BINDING", cpus));
+    let of_host = gpus::variables(&work.grant).into_iter().chain(cgroups).chain(cores);
+    // A guest has none of the host's devices.
+    env.extend(
+        of_host.filter(|_| work.grant.machine.is_none()).map(|(name, value)| (name.to_owned(), value)),
+    );
+    env
+}
+
+fn of_qsub(work: &Work, places: &JobPaths, exported: BTreeMap<String, String>) -> BTreeMap<String, String> {
     if !work.spec.compatibility.grid_engine_variables || work.grant.machine.is_some() {
         return common(work, places, exported);
     }
@@ -72,7 +90,8 @@ fn common(work: &Work, places: &JobPaths, exported: BTreeMap<String, String>) ->
         *path = format!("{}:{path}", Layout::new(work.root.as_ref()).bin(ARCH).display());
     }
     env.extend(grant.variables.clone());
-    env.extend(dialects::variables(work).into_iter().map(|(name, value)| (name.to_owned(), value)));
+    let of_dialect = dialects::variables(work).into_iter().chain(slurm::granted(work));
+    env.extend(of_dialect.map(|(name, value)| (name.to_owned(), value)));
     let mut set = |key: &str, value: &str| env.insert(key.to_owned(), value.to_owned());
     let person = &work.person;
     set("HOME", &person.home);
@@ -176,9 +195,15 @@ pub(crate) fn for_hook(work: &Work, places: &JobPaths) -> BTreeMap<String, Strin
         ("pe_hostfile", "PE_HOSTFILE"),
         ("pe_slots", "NSLOTS"),
         ("ckpt_dir", "SGE_CKPT_DIR"),
+        ("sge_root", "SGE_ROOT"),
+        ("sge_cell", "SGE_CELL"),
+        ("stdin_path", "SGE_STDIN_PATH"),
+        ("stdout_path", "SGE_STDOUT_PATH"),
+        ("stderr_path", "SGE_STDERR_PATH"),
     ] {
         env.extend(env.get(same_as).map(|value| (name.to_owned(), value.clone())));
     }
+    env.insert("merge_stderr".into(), u8::from(work.spec.join).to_string());
     env
 }
 

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use files::disk::Disk;
-use files::layout::{Layout, exists};
+use files::layout::Layout;
 use files::{Error, Result};
 use ha::attributes::Reach;
 use ha::contender::Contender;
@@ -44,11 +44,7 @@ impl RunLock {
         let assign = layout.assign(&work.host);
         let lock = RunLock { held: Some(held), file, _layout: layout };
         // After the lock: see `Master::fence`.
-        let is_listed = match work.is_offered {
-            true => Mailbox::read(&assign)?.runs.contains_key(&work.key),
-            false => exists(&assign.join(work.key.to_string()))?,
-        };
-        if !is_listed {
+        if !Mailbox::read(&assign)?.runs.contains_key(&work.key) {
             return Err(Error::Config("the run was withdrawn before it began".into()));
         }
         Ok(Some(lock))

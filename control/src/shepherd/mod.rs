@@ -6,7 +6,7 @@
 //!
 //! 1. The shepherd holds the directory's lock until it exits. A second shepherd for the same run exits at once.
 //! 2. `started` is written before the job exists. A directory with `started` or `exit` is never started again.
-//! 3. `exit` is durable before the end is reported, unless the run was offered and took less than a second.
+//! 3. `exit` is durable before the end is reported, unless the run took less than a second.
 //! 4. A job that could not start because the mount was down is reported as not begun, so that it runs again. Any other
 //!    cause is the job's error (`a_job_that_finds_the_mount_away_runs_later`, `what_cannot_begin_is_in_error_with_a_reason`).
 //! 5. When the job's first process ends, its remaining processes are killed, which frees the slot.
@@ -16,10 +16,14 @@
 //!
 //! The integration tests (`tests/it`) check these rules while they kill agent, master and shepherds.
 
+mod binding;
 pub(crate) mod cgroup;
 mod dialects;
+mod dir_watch;
 pub(crate) mod environment;
+mod gpus;
 mod guard;
+mod host_rules;
 mod in_vm;
 mod login_limits;
 mod memory;
@@ -35,6 +39,7 @@ mod script;
 pub(crate) mod server;
 mod shell;
 mod slurm;
+mod ssh_rule;
 mod stage;
 pub(crate) mod starter;
 mod steps;
@@ -49,18 +54,21 @@ use std::time::{Duration, Instant};
 
 use files::clock::now_ms;
 use files::disk::Disk;
-use files::watch::{Interest, POLL, Watch};
-use files::{At, Result, Stop};
+use files::watch::POLL;
+use files::{At, Result};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use plan::Exit;
 use plan::record::failed;
 use rustix::process::Pid;
 
-use crate::spool::{self, Orders, User};
+use crate::spool::{self, Orders, User, Work};
+use dir_watch::DirWatch;
 use guard::RunLock;
+pub(crate) use host_rules::HostRules;
 use run::Run;
 use scratch::Remover;
+pub use ssh_rule::check_login;
 
 /// Longest wait for the lock while the agent is just looking at it.
 const LOCK_WAIT: Duration = Duration::from_secs(2);
@@ -101,14 +109,13 @@ fn supervise(dir: &Path, lock: File) -> Result<()> {
     if spool::read_exit(dir)?.is_some() || spool::read_started(dir)?.is_some() {
         return Ok(());
     }
-    let (work, script) = spool::read_work(dir)?;
+    let (work, script) = read_work(dir)?;
     let signals = SigSet::from_iter([Signal::SIGCHLD, Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP]);
     signals.thread_block().at("block signals for", dir)?;
     let signals = SignalFd::with_flags(&signals, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)
         .at("watch signals for", dir)?;
     rustix::process::set_child_subreaper(Pid::from_raw(1)).at("become the reaper for", dir)?;
-    let mut watch = Watch::new(Stop::new());
-    watch.add_local(dir, (), Interest::Everything);
+    let watch = DirWatch::local(dir);
     let (orders, mut remover) = (Orders::read(dir), Remover::default());
     let exit = if spool::read_shutdown(dir).is_some() {
         unbegun_at_shutdown()
@@ -118,14 +125,13 @@ fn supervise(dir: &Path, lock: File) -> Result<()> {
         unbegun(failed::RESCHEDULE, "rescheduled before it began".into())
     } else {
         match RunLock::take(&work) {
-            Ok(lock) => Run::new(dir, &work, lock, signals, &mut watch).supervise(&script, &mut remover),
+            Ok(lock) => Run::new(dir, &work, lock, signals, watch).supervise(&script, &mut remover),
             Err(error) => unbegun(failed::BEFORE_JOB, error.to_string()),
         }
     };
     // The outcome exists only in this process, so a full disk is waited out.
     let mut warned = false;
-    let is_durable =
-        !work.is_offered || exit.started_ms.is_some_and(|at| exit.ended_ms - at >= SYNCED_AFTER_MS);
+    let is_durable = exit.started_ms.is_some_and(|at| exit.ended_ms - at >= SYNCED_AFTER_MS);
     while let Err(error) = spool::write_exit(&Disk::default(), dir, &exit, is_durable) {
         if error.is_not_found() {
             return Err(error);
@@ -140,6 +146,15 @@ fn supervise(dir: &Path, lock: File) -> Result<()> {
     drop(lock);
     remover.wait(Duration::MAX);
     Ok(())
+}
+
+/// Reads what to run. Only root can deny devices, and any other agent runs the jobs of one user alone.
+fn read_work(dir: &Path) -> Result<(Work, Vec<u8>)> {
+    let (mut work, script) = spool::read_work(dir)?;
+    if !rustix::process::geteuid().is_root() {
+        work.grant.denied_devices.clear();
+    }
+    Ok((work, script))
 }
 
 /// The lock of the run; `None` when another supervisor has it.

@@ -38,6 +38,8 @@ pub(super) fn add_grant(limits: &mut [Limit], grant: &Grant, has_cgroup: bool, i
             }
             (_, None) => continue,
         };
+        // A queue has that for Grid Engine's jobs. It shrinks the stacks of threads to 2 MiB, which Slurm's do not expect.
+        let soft = soft.filter(|soft| !(is_slurm && limit.resource == Resource::Stack && *soft == UNLIMITED));
         // A request can only lower a hard limit.
         limit.hard = of_queue.unwrap_or(limit.hard).min(hard.unwrap_or(UNLIMITED));
         limit.soft = soft.or(hard).unwrap_or(limit.soft).min(limit.hard);
@@ -94,6 +96,23 @@ mod tests {
             let mut login = [Limit { resource: Resource::Nofile, soft: 100, hard: 200 }];
             add_grant(&mut login, &Grant { limits, ..Grant::default() }, false, false);
             assert_eq!((login[0].soft, login[0].hard), expected, "{granted:?}");
+        }
+    }
+
+    #[test]
+    fn an_infinite_stack_is_for_jobs_of_qsub() {
+        for (granted, is_slurm, soft) in [
+            (&[][..], false, 8),
+            (&[("s_stack", UNLIMITED)], false, UNLIMITED),
+            (&[("s_stack", UNLIMITED), ("h_stack", 16)], false, 16),
+            (&[("s_stack", UNLIMITED)], true, 8),
+            (&[("h_stack", UNLIMITED)], true, UNLIMITED),
+        ] {
+            let limits =
+                granted.iter().map(|(name, limit): &(&str, u64)| ((*name).to_owned(), *limit)).collect();
+            let mut login = [Limit { resource: Resource::Stack, soft: 8, hard: UNLIMITED }];
+            add_grant(&mut login, &Grant { limits, ..Grant::default() }, false, is_slurm);
+            assert_eq!(login[0].soft, soft, "{granted:?} {is_slurm}");
         }
     }
 }

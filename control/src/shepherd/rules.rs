@@ -9,10 +9,13 @@
 //! | `s_cpu`, `s_vmem` | `XCPU` | never | |
 //! | eviction with `-ckpt` | the checkpoint's | `grace` | 24 |
 //! | eviction without | `USR2` with `-notify` | `notify`, or at once | 25 |
+//! | preemption with `-ckpt` or `-notify` | as for an eviction | the longer of that time and the QOS's `grace` | 24 or 25 |
+//! | preemption without | `TERM` | the QOS's `grace` | 25 |
 //! | the host is out of memory | | at once | 100 |
 //! | shutdown | as for an eviction, and then `TERM` | the shutdown's grace period | 24 with `-ckpt`, 25 if rerunnable, or 100 |
 //!
 //! A Slurm job gets `CONT` and `TERM` in place of `USR2`, and is killed 30 s later (`a_slurm_job_gets_term_and_time`).
+//! At a preemption its steps get `TERM` at once, and that sequence begins after the QOS's `grace`.
 //!
 //! With `memory_limit_kills_one_process`, the kernel's kill at the memory limit ends no job. The job has `failed` 37 only if
 //! its own status then is that of a killed process.
@@ -21,7 +24,7 @@
 
 use std::time::Duration;
 
-use nix::sys::signal::Signal::{SIGUSR1, SIGUSR2, SIGXCPU, SIGXFSZ};
+use nix::sys::signal::Signal::{SIGTERM, SIGUSR1, SIGUSR2, SIGXCPU, SIGXFSZ};
 use plan::Exit;
 use plan::config::resources::LIMIT_MEMORY;
 use plan::record::failed;
@@ -44,6 +47,8 @@ pub(super) struct Seen {
     /// Since the job's start.
     pub elapsed: Duration,
     pub orders: Orders,
+    /// The grace time, once the run is preempted.
+    pub preemption: Option<Duration>,
     /// The grace period, once the host shuts down.
     pub shutdown: Option<Duration>,
     pub counters: Counters,
@@ -81,6 +86,7 @@ pub(super) enum Interruption {
     HostOutOfMemory,
     /// The kernel has killed a process at the job's memory limit, and the job has gone on.
     MemoryLimit,
+    Preempted,
     /// These three are only for a Slurm job.
     Cancelled,
     TimeLimit,
@@ -93,6 +99,7 @@ impl Interruption {
             Interruption::Shutdown => Exit::SHUT_DOWN,
             Interruption::HostOutOfMemory => "its host ran out of memory; the job was within its own limit",
             Interruption::MemoryLimit => "the job reached its memory limit",
+            Interruption::Preempted => "it was preempted",
             Interruption::Cancelled => "it was cancelled",
             Interruption::TimeLimit => "the job reached its time limit",
             Interruption::Requeued => "it was rescheduled",
@@ -110,6 +117,7 @@ impl Interruption {
             Interruption::Cancelled => cancelled(""),
             Interruption::TimeLimit => cancelled(" DUE TO TIME LIMIT"),
             Interruption::Requeued => cancelled(" DUE TO JOB REQUEUE"),
+            Interruption::Preempted if work.spec.slurm.is_some() => cancelled(" DUE TO PREEMPTION"),
             Interruption::MemoryLimit if work.spec.slurm.is_some() => {
                 format!(
                     "slurmstepd: error: Detected 1 oom-kill event(s) in StepId={id}.batch: {}",
@@ -128,6 +136,9 @@ pub(super) struct Rules<'a> {
     is_rerunnable: bool,
     is_movable: bool,
     pub is_slurm: bool,
+    is_first_host: bool,
+    /// Whether its first process is a script, and no relay.
+    takes_signals: bool,
     /// `-notify`.
     warns: bool,
     outlives_memory_kill: bool,
@@ -146,6 +157,8 @@ pub(super) struct Rules<'a> {
     stop_at: Option<Duration>,
     is_stopped: bool,
     kill_at: Option<Duration>,
+    /// The end of the grace time, once the run is preempted.
+    grace_ends_at: Option<Duration>,
     /// When a shutdown sends `TERM`.
     terminate_at: Option<Duration>,
     pub has_terminated: bool,
@@ -170,6 +183,8 @@ impl<'a> Rules<'a> {
             is_rerunnable: work.rerun,
             is_movable: work.is_movable(),
             is_slurm: work.spec.slurm.is_some(),
+            is_first_host: is_first,
+            takes_signals,
             warns: work.spec.notify && takes_signals,
             outlives_memory_kill: work.spec.compatibility.memory_limit_kills_one_process,
             alarms: [soft, slurm_alarm(work, limit_s)],
@@ -182,6 +197,7 @@ impl<'a> Rules<'a> {
             stop_at: None,
             is_stopped: false,
             kill_at: None,
+            grace_ends_at: None,
             terminate_at: None,
             has_terminated: false,
             cause: None,
@@ -204,6 +220,7 @@ impl<'a> Rules<'a> {
             self.soft_time,
             self.next_checkpoint,
             self.stop_at,
+            self.grace_ends_at,
             self.terminate_at,
             self.kill_at,
         ];
@@ -218,13 +235,14 @@ impl<'a> Rules<'a> {
     pub fn step(&mut self, seen: &Seen) -> Vec<Act> {
         let mut acts = Vec::new();
         self.check_shutdown(seen, &mut acts);
+        self.check_preemption(seen, &mut acts);
         self.check_orders(seen, &mut acts);
         self.check_limits(seen, &mut acts);
         if self.kill_at.is_some_and(|at| at <= seen.elapsed) {
             return vec![Act::Kill];
         }
         // A job that is to end must run, or else it could not act on its warning.
-        if !seen.orders.suspend || self.kill_at.is_some() {
+        if !seen.orders.suspend || self.kill_at.or(self.grace_ends_at).is_some() {
             self.stop_at = None;
             acts.extend(std::mem::take(&mut self.is_stopped).then_some(Act::Continue));
         } else if self.stop_at.is_none() {
@@ -304,6 +322,41 @@ impl<'a> Rules<'a> {
         }
     }
 
+    /// The other hosts only pass on the warning to their steps. They follow the end on the first host.
+    fn check_preemption(&mut self, seen: &Seen, acts: &mut Vec<Act>) {
+        if let Some(grace) = seen.preemption.filter(|_| self.kill_at.or(self.grace_ends_at).is_none()) {
+            self.grace_ends_at = Some(seen.elapsed.saturating_add(grace));
+            if self.is_slurm && !grace.is_zero() {
+                acts.extend([Act::Continue, Act::SignalSteps(SIGTERM as i32)]);
+            }
+            if self.is_first_host {
+                self.preempt(seen.elapsed, grace, acts);
+            }
+        }
+        if self.is_slurm && self.is_first_host && self.grace_ends_at.is_some_and(|at| at <= seen.elapsed) {
+            let cause = Cause { failed: failed::RESCHEDULE, reason: Interruption::Preempted.reason().into() };
+            self.warn_and_end(seen, acts, Interruption::Preempted, cause);
+        }
+    }
+
+    /// The job counts as preempted from now on, even if it exits by itself.
+    fn preempt(&mut self, now: Duration, grace: Duration, acts: &mut Vec<Act>) {
+        let event = Interruption::Preempted;
+        if self.is_slurm {
+            self.interruption = Some(event);
+            self.cause = Some(Cause { failed: failed::RESCHEDULE, reason: event.reason().into() });
+        } else if let Some(saving) = &self.grant.checkpoint {
+            acts.push(Act::Checkpoint);
+            let wait = grace.max(Duration::from_secs(saving.grace_s));
+            self.interrupt(now.saturating_add(wait), failed::MIGRATING, event);
+        } else {
+            self.has_terminated = self.takes_signals && !self.warns && !grace.is_zero();
+            acts.extend(self.has_terminated.then_some(Act::Terminate));
+            let wait = grace.max(self.warn(SIGUSR2 as i32, acts));
+            self.interrupt(now.saturating_add(wait), failed::RESCHEDULE, event);
+        }
+    }
+
     fn check_orders(&mut self, seen: &Seen, acts: &mut Vec<Act>) {
         match seen.orders.kill {
             Some(Kill::Now) => self.end(seen.elapsed, 0, String::new()),
@@ -315,7 +368,7 @@ impl<'a> Rules<'a> {
             ),
             None => {}
         }
-        if !seen.orders.evict || self.kill_at.is_some() {
+        if !seen.orders.evict || self.kill_at.or(self.grace_ends_at).is_some() {
             return;
         }
         let Some(saving) = &self.grant.checkpoint else {
@@ -447,6 +500,7 @@ mod tests {
             let seen = Seen {
                 elapsed,
                 orders: orders(second),
+                preemption: None,
                 shutdown: (second >= at).then_some(Duration::from_secs(8)),
                 counters: Counters { cpu: elapsed, ..Counters::default() },
             };
@@ -489,6 +543,44 @@ mod tests {
             rules.step(&Seen { elapsed: Duration::from_secs(second), orders, ..Seen::default() })
         });
         assert_eq!(acts, [vec![Act::Continue, Act::Terminate], vec![], vec![Act::Kill]]);
+    }
+
+    /// Preempts a job at 2 s, and returns each new act with its time, and the `failed` code.
+    fn play_preemption(work: &Work, grace_s: u64) -> (Vec<(u64, Act)>, Option<u32>) {
+        let mut rules = Rules::new(work);
+        let mut acts = Vec::new();
+        for second in 2..60 {
+            let seen = Seen {
+                elapsed: Duration::from_secs(second),
+                orders: Orders { evict: work.is_first_host(), suspend: true, kill: None },
+                preemption: Some(Duration::from_secs(grace_s)),
+                ..Seen::default()
+            };
+            acts.extend(rules.step(&seen).into_iter().map(|act| (second, act)));
+        }
+        acts.dedup_by_key(|(_, act)| *act);
+        (acts, rules.cause.map(|cause| cause.failed))
+    }
+
+    #[test]
+    fn a_preempted_job_has_the_grace_time_of_its_qos() {
+        let requeued = |acts: &[(u64, Act)]| (acts.to_vec(), Some(failed::RESCHEDULE));
+        let mut plain = work(&[], false);
+        assert_eq!(play_preemption(&plain, 0), requeued(&[(2, Act::Kill)]));
+        assert_eq!(play_preemption(&plain, 10), requeued(&[(2, Act::Terminate), (12, Act::Kill)]));
+        assert_eq!(play_preemption(&work(&[], true), 10), requeued(&[(2, USR2), (12, Act::Kill)]));
+        assert_eq!(play_preemption(&work(&[], true), 1), requeued(&[(2, USR2), (7, Act::Kill)]));
+        plain.grant.checkpoint = Some(Saving { grace_s: 3, ..Saving::default() });
+        let saved = vec![(2, Act::Checkpoint), (12, Act::Kill)];
+        assert_eq!(play_preemption(&plain, 10), (saved, Some(failed::MIGRATING)));
+
+        let mut slurm = slurm::tests::work(Slurm::default());
+        let warned = [(2, Act::Continue), (2, Act::SignalSteps(SIGTERM as i32))];
+        let ended = |at| [(at, Act::Continue), (at, Act::Terminate), (at + 30, Act::Kill)];
+        assert_eq!(play_preemption(&slurm, 0), requeued(&ended(2)));
+        assert_eq!(play_preemption(&slurm, 10), requeued(&[&warned[..], &ended(12)].concat()));
+        slurm.grant.hosts = vec![("first".into(), 1), (slurm.host.clone(), 1)];
+        assert_eq!(play_preemption(&slurm, 10), (warned.to_vec(), None));
     }
 
     #[test]

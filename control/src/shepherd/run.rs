@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use files::clock::SteadyClock;
 use files::disk::Disk;
-use files::watch::{POLL, Watch};
+use files::watch::POLL;
 use files::{At, Result};
 use ha::descendants;
 use ha::held::HeldLock;
@@ -20,7 +20,8 @@ use plan::record::failed;
 use plan::slurm::{Reach, Signals};
 use rustix::process::{Pid, Signal};
 
-use super::cgroup::Cgroup;
+use super::cgroup::{Account, Cgroups};
+use super::dir_watch::DirWatch;
 use super::guard::RunLock;
 use super::memory::{MemorySampler, Words};
 use super::processes::{kill_leftovers, reap, signal_descendants, signal_members, usage};
@@ -50,8 +51,7 @@ pub(super) struct Run<'a> {
     work: &'a Work,
     lock: Option<RunLock>,
     signals: SignalFd,
-    /// Borrowed, because closing an inotify descriptor takes milliseconds that the next job need not wait for.
-    watch: &'a mut Watch<()>,
+    watch: DirWatch,
     /// Keeps the run's duration right if the system clock jumps.
     clock: SteadyClock,
     shutdown: Option<Shutdown>,
@@ -80,7 +80,7 @@ impl<'a> Run<'a> {
         work: &'a Work,
         lock: Option<RunLock>,
         signals: SignalFd,
-        watch: &'a mut Watch<()>,
+        watch: DirWatch,
     ) -> Self {
         Run {
             dir,
@@ -99,9 +99,7 @@ impl<'a> Run<'a> {
     /// Runs the job until it ends.
     pub fn supervise(mut self, script: &[u8], remover: &mut Remover) -> Exit {
         let started_ms = self.clock.now_ms();
-        if let Err(error) =
-            spool::write_started(&Disk::default(), self.dir, started_ms, !self.work.is_offered)
-        {
+        if let Err(error) = spool::write_started(&Disk::default(), self.dir, started_ms, false) {
             return Exit { unbegun: false, ..unbegun(failed::BEFORE_JOB, error.to_string()) };
         }
         let exit = scratch::make(self.work, remover)
@@ -234,15 +232,21 @@ impl<'a> Run<'a> {
     }
 
     fn job(&mut self, role: Role) -> Result<Exit> {
-        let mut cgroup = Cgroup::new(self.work);
+        let mut cgroups = match Cgroups::new(self.dir, self.work) {
+            Ok(cgroups) => cgroups,
+            Err(refusal) => return Ok(refusal.into_exit()),
+        };
         if self.work.grant.hosts.len() > 1 || remote::is_allocation(self.work) {
             self.start_task_server()?;
         }
-        let limit =
-            self.work.grant.memory_limit().filter(|_| cgroup.is_none() && self.work.spec.slurm.is_some());
+        let limit = self
+            .work
+            .grant
+            .memory_limit()
+            .filter(|_| cgroups.account.is_none() && self.work.spec.slurm.is_some());
         let ((job, mut words), mut sampler) = (self.start(role)?, MemorySampler::new(self.dir, limit));
         let mut rules = Rules::new(self.work);
-        let mut exit = self.attend(job, &mut rules, &mut words, &mut sampler, cgroup.as_mut());
+        let mut exit = self.attend(job, &mut rules, &mut words, &mut sampler, &mut cgroups);
         kill_leftovers();
         let mut usage = usage();
         match Refusal::parse(&words.refusal()) {
@@ -251,7 +255,9 @@ impl<'a> Run<'a> {
             None => usage.maxrss_kib = sampler.verdict(usage.maxrss_kib, &words),
         }
         let largest_process = u64::try_from(usage.maxrss_kib).unwrap_or(0) * 1024;
-        usage.peak_bytes = cgroup.map_or(0, |cgroup| cgroup.peak_bytes(largest_process));
+        usage.peak_bytes = cgroups.account.as_ref().map_or(0, |account| account.peak_bytes(largest_process));
+        // This ends the sessions of ssh.
+        drop(cgroups);
         sampler.meter.complete(&mut usage);
         if let Some(interruption) =
             rules.interruption.filter(|_| role == Role::Job && self.work.spec.stream.is_none())
@@ -278,30 +284,33 @@ impl<'a> Run<'a> {
         rules: &mut Rules<'_>,
         words: &mut Words,
         sampler: &mut MemorySampler,
-        mut cgroup: Option<&mut Cgroup>,
+        cgroups: &mut Cgroups,
     ) -> Exit {
         let (begun, mut checkpointer, mut end, mut is_killed) = (files::clock::uptime(), None, None, false);
         loop {
             // Before, the processes are ours and not the job's.
             let has_begun = words.ended();
-            if has_begun {
+            if has_begun && sampler.wait().is_zero() {
                 sampler.sample();
-                if let Some(amendments) = spool::read_amendments(self.dir) {
-                    amendments
-                        .time_limit_s
-                        .into_iter()
-                        .for_each(|limit_s| rules.limit_time(self.work, limit_s));
-                    self.pass_signals(job, &amendments.signals);
-                }
+                steps::remove_abandoned(&cgroups.membership.steps);
             }
             end = end.or(reap(job));
             if end.is_some() {
                 self.read_signals();
             }
-            let (counters, orders) =
-                (cgroup.as_deref_mut().map_or_else(|| sampler.counters(), Cgroup::counters), self.orders());
+            let counters = cgroups.account.as_mut().map_or_else(|| sampler.counters(), Account::counters);
+            // Before the amendments: the agent writes the grace time of a preemption before its order.
+            let orders = self.orders();
+            let amendments = spool::read_amendments(self.dir);
+            if let Some(amendments) = amendments.as_ref().filter(|_| has_begun) {
+                amendments.time_limit_s.into_iter().for_each(|limit_s| rules.limit_time(self.work, limit_s));
+                self.pass_signals(job, &amendments.signals);
+            }
+            let preemption =
+                amendments.and_then(|amendments| amendments.preemption_grace_s).map(Duration::from_secs);
             let shutdown = self.shutdown.map(|shutdown| shutdown.grace);
-            let seen = Seen { elapsed: files::clock::uptime() - begun, orders, shutdown, counters };
+            let seen =
+                Seen { elapsed: files::clock::uptime() - begun, orders, preemption, shutdown, counters };
             let is_in_grace = (rules.has_terminated || self.is_signalled) && !is_killed;
             if let Some((status, code)) = end
                 && (!is_in_grace || descendants::descendants_seen().is_empty())
@@ -317,7 +326,7 @@ impl<'a> Run<'a> {
             is_killed = acts.contains(&Act::Kill);
             let due = rules.next_due(seen.elapsed).map_or(POLL, |due| due - seen.elapsed);
             let pause = if is_killed { KILL_PAUSE } else { due };
-            let alarm = cgroup.as_deref().and_then(Cgroup::alarm);
+            let alarm = cgroups.account.as_ref().and_then(Account::alarm);
             let fds: Vec<_> = [words.pending(), alarm].into_iter().flatten().collect();
             self.wait(if has_begun { pause.min(sampler.wait()) } else { pause }, &fds);
         }

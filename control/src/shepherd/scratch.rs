@@ -89,8 +89,9 @@ pub(super) fn make(work: &Work, remover: &mut Remover) -> Result<()> {
     let Some(dir) = lists(work) else { return Ok(()) };
     make_empty(&dir, 0o755, remover)?;
     let (mut hosts, mut nodes) = (String::new(), String::new());
-    for (host, ranks) in super::dialects::ranks(work) {
-        hosts += &format!("{host} {ranks} {}@{host} UNDEFINED\n", work.queue.name);
+    for (place, (host, ranks)) in super::dialects::ranks(work).into_iter().enumerate() {
+        let cores = super::binding::host_file_column(work, place);
+        hosts += &format!("{host} {ranks} {}@{host} {cores}\n", work.queue.name);
         nodes += &format!("{host}\n").repeat(ranks as usize);
     }
     [(host_file(work), hosts), (node_file(work), nodes)]

@@ -13,6 +13,7 @@ use std::process::{Command, Stdio};
 
 use files::host_list;
 use files::layout::Layout;
+use plan::Request;
 use plan::config::resources::LIMIT_MEMORY;
 use plan::slurm::{CLUSTER, NO_ACCOUNT, QOS, raw_id};
 use queue::limits::SUBMISSION_MAX;
@@ -21,8 +22,8 @@ use queue::slurm::{FileNames, file_name};
 use queue::submission::{Dialect, Slurm};
 use queue::variables::RUN;
 
-use super::dialects;
 use super::environment::{self, DEFAULT_PATH, JobPaths, SLURM_SPOOL_DIR};
+use super::{dialects, gpus};
 use crate::spool::Work;
 
 type Variables = Vec<(&'static str, String)>;
@@ -31,6 +32,24 @@ type Variables = Vec<(&'static str, String)>;
 const LINKS: &str = "lib/brickyard/slurm";
 /// Separates what a profile prints from the variables of the login.
 const MARK: &str = "BRICKYARD_LOGIN_VARIABLES";
+/// The options that a job finds in a variable, as they were written. Its steps inherit them from there.
+const OPTIONS: [(&str, &str); 15] = [
+    ("gpus", "SLURM_GPUS"),
+    ("gpus-per-node", "SLURM_GPUS_PER_NODE"),
+    ("gpus-per-socket", "SLURM_GPUS_PER_SOCKET"),
+    ("gpus-per-task", "SLURM_GPUS_PER_TASK"),
+    ("cpus-per-gpu", "SLURM_CPUS_PER_GPU"),
+    ("gpu-bind", "SLURM_GPU_BIND"),
+    ("gpu-freq", "SLURM_GPU_FREQ"),
+    ("ntasks-per-gpu", "SLURM_NTASKS_PER_GPU"),
+    ("ntasks-per-socket", "SLURM_NTASKS_PER_SOCKET"),
+    ("ntasks-per-core", "SLURM_NTASKS_PER_CORE"),
+    ("threads-per-core", "SLURM_THREADS_PER_CORE"),
+    ("hint", "SLURM_HINT"),
+    ("cpu-bind", "SLURM_CPU_BIND"),
+    ("mem-bind", "SLURM_MEM_BIND"),
+    ("profile", "SLURM_PROFILE"),
+];
 
 /// The options of a Slurm job. `None` for any job of `qsub`.
 pub(super) fn options(work: &Work) -> Option<&Slurm> {
@@ -42,14 +61,17 @@ pub(super) fn options(work: &Work) -> Option<&Slurm> {
 
 /// The number in `SLURM_JOB_ID`.
 pub(super) fn job_id(work: &Work) -> u64 {
-    raw_id(work.key.job, work.spec.array.map(|_| work.key.task))
+    work.grant.task_number.unwrap_or(raw_id(work.key.job, work.spec.array.map(|_| work.key.task)))
 }
 
 /// Replaces the patterns in the path of one of the script's files.
 pub(super) fn path(work: &Work, pattern: &str) -> String {
     let (job, task) = (work.key.job, work.spec.array.map(|_| work.key.task));
     let (name, user, host) = (work.spec.full_name(), work.person.name.as_str(), work.host.as_str());
-    file_name(pattern, &FileNames { job, task, name, user, host, step: None, node: 0, rank: 0 })
+    file_name(
+        pattern,
+        &FileNames { job, task, id: job_id(work), name, user, host, step: None, node: 0, rank: 0 },
+    )
 }
 
 /// A number for each host, as in `4(x2),1`.
@@ -76,8 +98,6 @@ pub(super) fn variables(work: &Work, slurm: &Slurm) -> Variables {
     set(&["SLURM_JOB_UID"], person.uid.to_string());
     set(&["SLURM_JOB_GID"], person.gid.to_string());
     set(&["SLURM_JOB_PARTITION"], work.queue.name.clone());
-    set(&["SLURM_JOB_QOS"], QOS.into());
-    set(&["SLURM_CLUSTER_NAME"], CLUSTER.into());
     set(&["SLURM_SUBMIT_DIR"], spec.origin.workdir.clone());
     set(&["SLURM_SUBMIT_HOST"], spec.origin.host.clone());
     set(&["SLURM_JOB_NODELIST", "SLURM_NODELIST"], host_list::compress(&names));
@@ -97,10 +117,6 @@ pub(super) fn variables(work: &Work, slurm: &Slurm) -> Variables {
         Some(&spec.account).filter(|account| *account != NO_ACCOUNT).or(spec.request.project.as_ref())
     {
         set(&["SLURM_JOB_ACCOUNT"], account.clone());
-    }
-    if let Some(devices) = grant.variables.get("CUDA_VISIBLE_DEVICES").filter(|devices| !devices.is_empty()) {
-        set(&["SLURM_JOB_GPUS"], devices.clone());
-        set(&["SLURM_GPUS_ON_NODE"], devices.split(',').count().to_string());
     }
     let asked = LIMIT_MEMORY.into_iter().find(|name| spec.request.hard.contains_key(*name));
     let memory =
@@ -123,6 +139,52 @@ pub(super) fn variables(work: &Work, slurm: &Slurm) -> Variables {
         optional.into_iter().chain(memory).filter_map(|(name, value)| Some((name, value?.to_string()))),
     );
     all
+}
+
+/// The variables for the GPUs, the cores, the QOS and the reservation of a script with Slurm's options, also under `qsub`.
+pub(super) fn granted(work: &Work) -> Variables {
+    if !matches!(work.spec.dialect, Some(Dialect::Slurm(_))) {
+        return Vec::new();
+    }
+    let grant = &work.grant;
+    let request = &work.spec.request;
+    // A master of release 0.3.0 names neither.
+    let or = |name: &str, default: &str| Some(if name.is_empty() { default } else { name }.to_owned());
+    let numbers = gpus::host_numbers(grant);
+    let bytes_per_gpu = request.gpus.as_ref().and_then(|gpus| gpus.bytes_per_gpu);
+    let optional = [
+        ("SLURM_JOB_QOS", or(&grant.qos, QOS)),
+        ("SLURM_CLUSTER_NAME", or(&grant.cluster_name, CLUSTER)),
+        ("SLURM_JOB_RESERVATION", grant.reservation.clone()),
+        ("SLURM_GPUS_ON_NODE", numbers.as_ref().map(|numbers| numbers.split(',').count().to_string())),
+        ("SLURM_JOB_GPUS", numbers),
+        ("SLURM_MEM_PER_GPU", bytes_per_gpu.map(|bytes| (bytes >> 20).to_string())),
+        ("SLURM_THREADS_PER_CORE", request.cores.threads_per_core.map(|threads| threads.to_string())),
+    ];
+    let asked = work.spec.slurm.as_ref().map_or_else(|| of_request(request), |job| of_options(&job.options));
+    optional.into_iter().filter_map(|(name, value)| Some((name, value?))).chain(asked).collect()
+}
+
+fn of_options(options: &BTreeMap<String, String>) -> Variables {
+    let overcommit = options.contains_key("overcommit").then(|| ("SLURM_OVERCOMMIT", "1".to_owned()));
+    let written = OPTIONS.into_iter().filter_map(|(option, name)| Some((name, options.get(option)?.clone())));
+    written.chain(overcommit).collect()
+}
+
+/// A job of `qsub` does not keep its options as they were written.
+fn of_request(request: &Request) -> Variables {
+    let gpus = request.gpus.clone().unwrap_or_default();
+    let counts = [
+        ("SLURM_GPUS", gpus.total),
+        ("SLURM_GPUS_PER_NODE", gpus.per_host),
+        ("SLURM_GPUS_PER_SOCKET", gpus.per_socket),
+        ("SLURM_GPUS_PER_TASK", gpus.per_task),
+        ("SLURM_CPUS_PER_GPU", gpus.cpus_per_gpu),
+        ("SLURM_NTASKS_PER_GPU", gpus.tasks_per_gpu),
+        ("SLURM_NTASKS_PER_SOCKET", request.cores.tasks_per_socket),
+        ("SLURM_NTASKS_PER_CORE", request.cores.tasks_per_core),
+    ];
+    counts.into_iter().filter_map(|(name, count)| Some((name, count?.to_string()))).collect()
 }
 
 /// Whether the first `srun` on a `PATH` is ours. `own_dir` has scripts in place of links.
@@ -163,7 +225,7 @@ pub(super) fn environment(
         ("BRICKYARD_PROGRAM", environment::program()),
     ];
     let batch = work.spec.stream.is_none().then(|| ("ENVIRONMENT", "BATCH".to_owned()));
-    let all = own.into_iter().chain(batch).chain(variables(work, slurm));
+    let all = own.into_iter().chain(batch).chain(variables(work, slurm)).chain(granted(work));
     env.extend(all.map(|(name, value)| (name.to_owned(), value)));
     // It would name the directory of the job that has submitted this one.
     env.remove(environment::SPOOL_DIR);
@@ -263,5 +325,21 @@ pub(super) mod tests {
         let names =
             "SLURM_JOB_ID SLURM_NTASKS SLURM_JOB_NODELIST SLURM_TASKS_PER_NODE SLURM_JOB_CPUS_PER_NODE";
         assert_eq!(values(&wide, names), "100000700003 6 node[1-2],big 2(x3) 4(x2),64");
+        wide.grant.task_number = Some(1 << 30);
+        assert_eq!(values(&wide, "SLURM_JOB_ID SLURM_ARRAY_JOB_ID"), "1073741824 7");
+
+        let names =
+            "SLURM_JOB_QOS SLURM_CLUSTER_NAME SLURM_JOB_RESERVATION SLURM_GPUS_PER_TASK SLURM_MEM_PER_GPU";
+        assert_eq!(values(&wide, names), "normal brickyard - - -");
+        wide.grant.qos = "high".into();
+        wide.grant.cluster_name = "ours".into();
+        wide.grant.reservation = Some("course".into());
+        let gpus = wide.spec.request.gpus.get_or_insert_default();
+        gpus.per_task = Some(1);
+        gpus.bytes_per_gpu = Some(100 << 20);
+        wide.spec.slurm.get_or_insert_default().options.insert("gpus-per-task".into(), "a100:1".into());
+        assert_eq!(values(&wide, names), "high ours course a100:1 100");
+        wide.spec.slurm = None;
+        assert_eq!(values(&wide, names), "high ours course 1 100", "under qsub");
     }
 }

@@ -22,8 +22,8 @@ use super::environment::{self, DEFAULT_PATH, JobPaths};
 use super::mount::MountProbe;
 use super::script::{self, Files};
 use super::stage::{LOCK_VARIABLE, Role};
-use super::{cgroup, in_vm, login_limits, remote, rlimits, scratch, slurm};
-use crate::spool::{self, Work};
+use super::{binding, cgroup, in_vm, login_limits, remote, rlimits, scratch, slurm};
+use crate::spool::{self, Membership, Work};
 
 /// First word of a refusal's text.
 const REFUSED: &str = "refused";
@@ -89,7 +89,7 @@ pub(super) fn main(dir: &Path, role: Option<Role>) -> u8 {
 
 fn enter(dir: &Path, role: Option<Role>, supervisor: &mut Option<File>) -> Result<Infallible, Refusal> {
     let role = role.ok_or_else(|| before("this stage has no role".into()))?;
-    let (work, _) = spool::read_work(dir).map_err(|e| before(e.to_string()))?;
+    let (work, _) = super::read_work(dir).map_err(|e| before(e.to_string()))?;
     let script = (role == Role::Job && work.spec.command.is_none()).then(|| super::script_path(dir));
     let script = script.map(|path| path.read_link().unwrap_or(path));
     // Opened while we still may: the spool's parents needn't be open to the user.
@@ -112,15 +112,15 @@ fn enter(dir: &Path, role: Option<Role>, supervisor: &mut Option<File>) -> Resul
         return run_as(user, &work, dir, &places, role, line);
     }
     let is_job = matches!(role, Role::Job | Role::Tasks);
-    let has_cgroup =
-        is_job && cgroup::join(&work).map_err(|e| before(format!("can't join its cgroup: {e}")))?;
+    let membership = if is_job { confine(dir, &work)? } else { Membership::default() };
+    places.step_cgroups = membership.steps.iter().map(|dir| text(dir)).collect();
     if is_job && work.grant.nice != 0 {
         rustix::process::setpriority_process(None, work.grant.nice)
             .map_err(|e| before(format!("can't set nice: {e}")))?;
     }
     let mut limits = login_limits::read(&work.person).map_err(cant_limit)?;
     if is_job {
-        rlimits::add_grant(&mut limits, &work.grant, has_cgroup, work.spec.slurm.is_some());
+        rlimits::add_grant(&mut limits, &work.grant, membership.has_limits, work.spec.slurm.is_some());
     }
     rlimits::raise(&limits).map_err(cant_limit)?;
     let machine = work.grant.machine.as_deref().filter(|_| role == Role::Job);
@@ -151,6 +151,7 @@ fn enter(dir: &Path, role: Option<Role>, supervisor: &mut Option<File>) -> Resul
         }
         if let Some(machine) = machine {
             let files = open_files(&work, &mut places, role)?;
+            remote::survive_failed_writes();
             let booting =
                 limit().and_then(|()| in_vm::boot(&work, machine, places, script_file, files.stdin))?;
             detach(supervisor)?;
@@ -168,11 +169,23 @@ fn enter(dir: &Path, role: Option<Role>, supervisor: &mut Option<File>) -> Resul
             let exported =
                 slurm::exported(&work).map_err(|e| before(format!("can't run the login shell: {e}")))?;
             command.env_clear().envs(environment::build(&work, &places, exported));
+        } else {
+            // The paths of the job's files are known only now.
+            command.envs(environment::for_hook(&work, &places));
         }
         limit()?;
         Err(exec(&mut command, supervisor.as_ref()))
     };
     begin().map_err(|refusal| Refusal { away: mount.was_interrupted(), ..refusal })
+}
+
+/// Joins the run's cgroups, and binds this process to the run's CPUs.
+fn confine(dir: &Path, work: &Work) -> Result<Membership, Refusal> {
+    let membership = spool::read_membership(dir).map_err(|e| before(e.to_string()))?;
+    cgroup::join(&membership).map_err(|e| before(format!("can't join its cgroup: {e}")))?;
+    binding::set_affinity(None, &work.grant.cpus)
+        .map_err(|e| before(format!("can't bind to its CPUs: {e}")))?;
+    Ok(membership)
 }
 
 fn cant_limit(error: impl std::fmt::Display) -> Refusal {
