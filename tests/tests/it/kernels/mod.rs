@@ -3,6 +3,7 @@
 //! A boot under emulation is slow, so one test runs all checks in three boots of one disk. A check that fails is noted,
 //! and the test goes on. To add a check, write a function that takes the [`Site`], and call it below.
 
+mod confinement;
 mod filesystem;
 mod job;
 mod jobs;
@@ -20,6 +21,8 @@ fn on_each_kernel(site: &mut Site) {
     site.check(jobs::the_peak_of_memory_is_accounted);
     site.check(jobs::a_job_over_its_memory_limit_is_killed);
     site.check(jobs::a_victim_of_the_hosts_oom_killer_is_not_blamed);
+    site.check(confinement::jobs_have_only_their_own_gpus_and_cores);
+    site.check(confinement::a_step_over_its_memory_limit_ends_alone);
 }
 
 #[test]
@@ -35,6 +38,7 @@ fn a_debian_host_works_on_its_own_kernels() -> Result<()> {
     site.check(jobs::only_the_queue_raises_the_default_limits);
     site.check(jobs::a_limited_job_outlasts_a_restart_of_the_agent);
     site.check(jobs::the_agents_memory_limit_covers_its_jobs);
+    site.check(confinement::a_login_needs_a_job_and_ends_with_it);
 
     // The jobs wait until the master has heard from the restarted agent. `vm run` would be refused before that.
     let running = site.check(reboot::start_jobs);

@@ -24,6 +24,9 @@ seq_no = 1
 limits = { h_descriptors = 600000 }
 epilog = 'echo the epilog has run'
 ";
+const POLICY: &str = "bind_cores = true\nconfine_gpus = true\nssh_needs_job = true\n";
+/// Their files are on the guest's disk, so that they outlast a boot.
+const GPUS: &str = "[{ files = ['/srv/gpu0'] }, { files = ['/srv/gpu1'] }]";
 /// The deadline of what the guest's daemons and jobs do.
 const PATIENCE: Duration = Duration::from_secs(300);
 const LOGS: &str =
@@ -49,7 +52,8 @@ impl Site {
         let began = Instant::now();
         let mut fleet = Fleet::start(&["standard"])?;
         fleet.start_masters(&[0], TIMEOUTS)?;
-        let hosts = format!("[[host]]\nname = '{NAME}'\nslots = 8\n");
+        let hosts = format!("[[host]]\nname = '{NAME}'\nslots = 8\ngpus = {GPUS}\n");
+        fleet.nodes[0].write(&format!("{ROOT}/config/scheduler.toml"), POLICY)?;
         fleet.nodes[0].write(&format!("{ROOT}/config/hosts.toml"), &hosts)?;
         fleet.nodes[0].write(&format!("{ROOT}/config/queues.toml"), QUEUES)?;
         let stock = Stock::new(&mut fleet.storage)?;
@@ -85,6 +89,8 @@ impl Site {
              echo '{source}:/ /mnt/brickyard brickyard {options} 0 0' >>/etc/fstab
              echo '{source}:/work /data brickyard {options},nofail 0 0' >>/etc/fstab"
         ))?;
+        // This major number is reserved for local use.
+        self.stock.sh("mknod -m 666 /srv/gpu0 c 60 0; mknod -m 666 /srv/gpu1 c 60 1")?;
         self.stock.install()?;
         let start = "systemctl start mnt-brickyard.mount; systemctl start data.mount; systemctl enable --now brickyard-agent";
         self.stock.sh(start).with_context(|| self.logs())?;

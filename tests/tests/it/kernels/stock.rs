@@ -64,7 +64,7 @@ impl Stock {
         let (dir, package, kernel) = (self.dir.display(), self.package.display(), self.image.join(linux));
         // Nehalem has the instructions of x86-64-v2, and no others.
         let mut args = words(&format!(
-            "-M q35 -cpu Nehalem -accel tcg -m 1536 -nodefaults -display none -no-reboot -serial file:{dir}/console \
+            "-M q35 -cpu Nehalem -accel tcg -smp 2 -m 1536 -nodefaults -display none -no-reboot -serial file:{dir}/console \
              -device virtio-rng-pci -netdev tap,id=net,ifname=tap0,script=no,downscript=no \
              -device virtio-net-pci,netdev=net,romfile= -drive if=virtio,format=qcow2,cache=unsafe,file={dir}/disk \
              -drive if=virtio,format=raw,readonly=on,file={package}"
