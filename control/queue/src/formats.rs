@@ -40,12 +40,9 @@ pub fn fit_to_cluster(layout: &Layout, new: &mut NewJob) -> Result<()> {
 mod tests {
     use std::sync::Arc;
 
-    use files::disk;
     use plan::planner::testing::new_job;
-    use plan::{Command, JobId};
 
     use super::*;
-    use crate::paths::QueuePaths;
     use crate::testing::cluster;
 
     #[test]
@@ -60,17 +57,5 @@ mod tests {
         version::simulate(layout.root(), 5).unwrap();
         fit_to_cluster(&layout, &mut new).unwrap();
         assert_eq!(new.request.reservation.as_deref(), Some("course"));
-    }
-
-    #[test]
-    fn commands_have_the_format_of_the_cluster_version() {
-        for (cluster_version, format) in [(3, 4), (4, 4), (5, 5)] {
-            let (_dir, layout) = cluster();
-            version::simulate(layout.root(), cluster_version).unwrap();
-            crate::inbox::hand_in(&layout, &[Command::Clear { job: JobId(1), tasks: None }]).unwrap();
-            let name = disk::names(&layout.incoming()).unwrap().remove(0);
-            let text = std::fs::read_to_string(layout.incoming().join(name)).unwrap();
-            assert!(text.starts_with(&format!("brickyard command {format} ")), "{text}");
-        }
     }
 }

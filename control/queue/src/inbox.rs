@@ -47,3 +47,25 @@ pub fn decode(file: &Found, path: &Path) -> Result<Vec<Command>> {
     }
     Ok(commands)
 }
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use files::disk;
+    use plan::JobId;
+
+    use super::*;
+    use crate::testing::cluster;
+
+    #[test]
+    fn commands_have_the_format_of_the_cluster_version() {
+        for (cluster_version, format) in [(3, 4), (4, 4), (5, 5)] {
+            let (_dir, layout) = cluster();
+            version::simulate(layout.root(), cluster_version).unwrap();
+            hand_in(&layout, &[Command::Clear { job: JobId(1), tasks: None }]).unwrap();
+            let name = disk::names(&layout.incoming()).unwrap().remove(0);
+            let text = std::fs::read_to_string(layout.incoming().join(name)).unwrap();
+            assert!(text.starts_with(&format!("brickyard command {format} ")), "{text}");
+        }
+    }
+}

@@ -135,7 +135,9 @@ impl Finder {
 
 /// Returns whether `known` has changed.
 fn replace<T: PartialEq>(known: &mut T, found: Option<T>) -> bool {
-    found.filter(|found| found != known).map(|found| *known = found).is_some()
+    let Some(found) = found.filter(|found| *found != *known) else { return false };
+    *known = found;
+    true
 }
 
 /// The GPUs of one maker, because each maker's programs count only their own. Beside NVIDIA's cards, one of AMD is usually a

@@ -52,7 +52,7 @@ fn parse_details(output: &str) -> BTreeMap<String, Details> {
                 match key {
                     "Product Name" => card.product = value,
                     "GPU UUID" => card.uuid = value,
-                    "MIG Device" => card.instances.push(Instance::default()),
+                    "MIG Device" if value.is_empty() => card.instances.push(Instance::default()),
                     _ => {}
                 }
             }

@@ -35,7 +35,7 @@ use queue::paths::QueuePaths;
 use crate::state::{Machines, Member, Overlay, Overlays};
 
 pub(crate) const FILE: &str = "overlays";
-/// See `versions`.
+/// Version 2 adds NAT and DHCP.
 const KIND: Kind = Kind { name: "overlays", version: 2 };
 
 /// The overlays that running VMs use. A host keeps its address for as long as it is a member.
