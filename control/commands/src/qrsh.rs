@@ -152,6 +152,7 @@ fn inherit(options: &Options, mut words: Vec<String>) -> Result<(), Failure> {
     let (key, host_file) = (variable(variables::RUN)?, variable("PE_HOSTFILE")?);
     let key =
         key.parse().map_err(|()| Failure::new(format!("{}={key} does not name a run", variables::RUN)))?;
+    options.warnings.iter().for_each(|warning| warn(warning));
     if words.len() < 2 {
         return Err(Failure::new("-inherit needs a host and a command"));
     }

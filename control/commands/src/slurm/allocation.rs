@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use files::disk;
 use files::layout::Layout;
 use files::watch::POLL;
+use ha::stream::x11::Screen;
 use ha::stream::{Frame, Received, Receiver, Sender, Start, Stream};
 use plan::JobId;
 use plan::config::resources::whole;
@@ -18,13 +19,15 @@ use queue::streams;
 
 use super::signals::{ENDING, Signals};
 use super::submit;
-use crate::Failure;
 use crate::options::getopt::Given;
 use crate::submit::Submitter;
 use crate::wait::{self, Progress};
+use crate::{Failure, warn};
 
 /// The options of `sbatch` that need a script.
 const FOR_BATCH_JOBS: [&str; 5] = ["array", "requeue", "parsable", "wait", "export-file"];
+/// Has the value of `--x11` for the steps under `salloc`, and for those within a step.
+pub(super) const X11: &str = "SLURM_X11_TARGET";
 /// A job that still waits after this time is reported as waiting.
 const REPORT_AFTER: Duration = Duration::from_secs(2);
 /// How long a client that has cancelled its job waits for the job's end.
@@ -88,6 +91,23 @@ pub(super) fn take_patience(given: &mut Vec<Given>) -> Result<Option<Duration>, 
     take(given, "immediate").map(parse).transpose()
 }
 
+/// The user's display.
+pub(super) fn screen() -> Result<Screen, Failure> {
+    Screen::from_environment().map_err(|error| Failure::new(error.to_string()))
+}
+
+/// Removes `--x11`, and returns which hosts get a display. It fails unless the user has one.
+pub(super) fn take_x11(given: &mut Vec<Given>) -> Result<Option<String>, Failure> {
+    let Some(value) = take(given, "x11") else { return Ok(None) };
+    let hosts = match value.as_str() {
+        "" => "all",
+        "batch" => "first",
+        hosts @ ("all" | "first" | "last") => hosts,
+        _ => return Err(Failure::new(format!("--x11 takes all, first or last, not {value:?}"))),
+    };
+    screen().map(|_| Some(hosts.to_owned()))
+}
+
 /// What to ask for.
 #[derive(Debug)]
 pub(super) struct Request<'a> {
@@ -119,6 +139,11 @@ impl Allocation {
     pub fn request(request: &Request<'_>) -> Result<(Allocation, Signals), Failure> {
         if let Some((name, _)) = request.given.iter().find(|(name, _)| FOR_BATCH_JOBS.contains(name)) {
             return Err(Failure::new(format!("--{name} cannot be honoured: it is for sbatch")));
+        }
+        for name in ["get-user-env", "verbose"] {
+            if request.given.iter().any(|(option, _)| *option == name) {
+                warn(&format!("--{name} has no effect on an allocation"));
+            }
         }
         let (submitter, token) = (Submitter::find()?, disk::unique());
         let command =

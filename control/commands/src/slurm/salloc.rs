@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 use std::fs::File;
-use std::io::Write;
+use std::io::{IsTerminal, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
@@ -15,7 +15,7 @@ use nix::unistd::Pid;
 use plan::config::queues::signal_number;
 use queue::variables::{RUN, STEPS};
 
-use super::allocation::{Allocation, End, Request, Voice, take, take_patience};
+use super::allocation::{Allocation, End, Request, Voice, X11, take, take_patience, take_x11};
 use super::signals::Signals;
 use super::{USAGE_ERROR, VERSION, submit};
 use crate::options::getopt::{self, Known, Takes};
@@ -30,6 +30,8 @@ The allocation ends with the command, whose exit code is that of salloc. It take
 
   -I, --immediate[=SECONDS]     fail unless the job starts at once, or in this time
   -K, --kill-command[=SIGNAL]   signal the command when the job is cancelled or out of time (default: TERM)
+  --x11[=all|first|last]        give the tasks of each step your X display
+  --bell                        ring the terminal's bell when the job starts
   -Q, --quiet                   print only errors
   --help                        this text
 ";
@@ -46,7 +48,7 @@ const OWN: &[Known] = &[
     ("version", Some('V'), Takes::Nothing),
 ];
 /// The options that are refused, besides those that no job can have.
-const REFUSED: [&str; 6] = ["no-shell", "x11", "input", "output", "error", "export"];
+const REFUSED: [&str; 5] = ["no-shell", "input", "output", "error", "export"];
 /// The job's variables that describe a process on its first host.
 const OF_A_TASK: [&str; 7] = [
     "SLURM_PROCID",
@@ -76,7 +78,8 @@ fn salloc(args: Vec<OsString>) -> Result<(), Failure> {
         return Err(Failure::new(format!("--{name} cannot be honoured")));
     }
     submit::check_together(&given)?;
-    given.retain(|(name, _)| !name.ends_with("bell"));
+    let bell = given.extract_if(.., |(name, _)| name.ends_with("bell")).last();
+    let x11 = take_x11(&mut given)?;
     let voice = Voice { command: "salloc", is_quiet: take(&mut given, "quiet").is_some() };
     let (patience, warning) =
         (take_patience(&mut given)?, take(&mut given, "kill-command").map(signal).transpose()?);
@@ -88,8 +91,11 @@ fn salloc(args: Vec<OsString>) -> Result<(), Failure> {
     let (allocation, signals) =
         Allocation::request(&Request { voice, name: "interactive", words: &words, given: &given, patience })?;
     voice.info(&format!("Granted job allocation {}", allocation.id));
+    if bell.is_some_and(|(name, _)| name == "bell") && std::io::stderr().is_terminal() {
+        let _closed_is_fine = std::io::stderr().write_all(b"\x07");
+    }
     let steps = std::env::temp_dir().join(format!("salloc.{}", disk::unique()));
-    let end = start(&words, &allocation, &steps, &signals)
+    let end = start(&words, &allocation, &steps, x11, &signals)
         .and_then(|child| attend(child, &allocation, voice, warning, &signals));
     // The command may have removed it.
     let _ = std::fs::remove_file(steps);
@@ -110,17 +116,19 @@ fn start(
     words: &[String],
     allocation: &Allocation,
     steps: &Path,
+    x11: Option<String>,
     signals: &Signals,
 ) -> Result<Child, Failure> {
     File::options().write(true).create_new(true).mode(0o600).open(steps).at("create", steps)?;
     let mut command = Command::new(&words[0]);
     // The command is outside the job, even if `salloc` runs in another one.
-    for name in OF_A_TASK.into_iter().chain([RUN, "SLURMD_NODENAME", "SLURM_STEP_ID", "SLURM_STEPID"]) {
+    for name in OF_A_TASK.into_iter().chain([RUN, "SLURMD_NODENAME", "SLURM_STEP_ID", "SLURM_STEPID", X11]) {
         command.env_remove(name);
     }
     let is_shown =
         |(name, _): &(&String, &String)| name.starts_with("SLURM_") && !OF_A_TASK.contains(&name.as_str());
     command.args(&words[1..]).envs(allocation.variables.iter().filter(is_shown));
+    command.envs(x11.map(|hosts| (X11, hosts)));
     command.env(STEPS, steps).env("BRICKYARD_ROOT", allocation.layout.root());
     let child = signals.released(|| command.spawn())?;
     child.map_err(|error| Failure::new(format!("Unable to run command {:?}: {error}", words[0])))

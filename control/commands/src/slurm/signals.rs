@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use nix::sys::signal::SigSet;
 use nix::sys::signal::Signal::{
-    self, SIGCHLD, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGTTIN, SIGUSR1, SIGUSR2, SIGWINCH,
+    self, SIGCHLD, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGTTIN, SIGUSR1, SIGUSR2, SIGWINCH, SIGXFSZ,
 };
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use rustix::event::{PollFd, PollFlags, Timespec};
@@ -22,6 +22,11 @@ fn all() -> SigSet {
 
 fn failed(error: nix::Error) -> Failure {
     Failure::new(format!("can't watch for signals: {error}"))
+}
+
+/// Makes a write beyond the limit of a file's size an error, and not the end of this process.
+pub(super) fn survive_large_files() -> Result<(), Failure> {
+    SigSet::from(SIGXFSZ).thread_block().map_err(failed)
 }
 
 #[derive(Debug)]

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use files::host_list;
 use plan::config::resources::whole;
+use pmi::Protocols;
 
+use super::resources::Resources;
 use crate::options::getopt::{Given, Known, Takes};
-use crate::options::slurm::seconds;
-use crate::slurm::allocation::{Voice, take, take_patience};
+use crate::options::slurm::{host_list, seconds};
+use crate::slurm::allocation::{Voice, take, take_patience, take_x11};
 use crate::{Failure, warn};
 
 /// The most tasks of one step.
@@ -32,6 +33,8 @@ const OWN: &[Known] = &[
     ("quit-on-interrupt", None, Takes::Nothing),
     ("external-launcher", None, Takes::Nothing),
     ("slurmd-debug", None, Takes::Value),
+    ("interactive", None, Takes::Nothing),
+    ("x11", None, Takes::Optional),
     ("help", Some('h'), Takes::Nothing),
     ("usage", None, Takes::Nothing),
     ("version", Some('V'), Takes::Nothing),
@@ -49,57 +52,54 @@ const REFUSED: &[Known] = &[
     ("task-epilog", None, Takes::Value),
     ("task-prolog", None, Takes::Value),
     ("test-only", None, Takes::Nothing),
-    ("x11", None, Takes::Optional),
 ];
 /// They ask for what every step does.
-const ALWAYS: [&str; 6] =
-    ["exact", "whole", "disable-status", "quit-on-interrupt", "slurmd-debug", "verbose"];
-/// In an existing job, these have been read, or describe only a job. Slurm ignores the latter too.
-const SETTLED: [&str; 22] = [
+const ALWAYS: [&str; 2] = ["disable-status", "quit-on-interrupt"];
+/// [`Args::take`] has read these, and has left them for a new job.
+const READ: [&str; 9] = [
     "ntasks",
     "nodes",
     "ntasks-per-node",
     "tasks-per-node",
     "cpus-per-task",
-    "gpus-per-task",
     "chdir",
     "workdir",
-    "exclusive",
     "job-name",
-    "account",
-    "partition",
-    "qos",
+    "overcommit",
+];
+/// A step takes these in silence if they repeat the value of the job's variable.
+const REPEATED: [(&str, &str); 5] = [
+    ("account", "SLURM_JOB_ACCOUNT"),
+    ("partition", "SLURM_JOB_PARTITION"),
+    ("qos", "SLURM_JOB_QOS"),
+    ("clusters", "SLURM_CLUSTER_NAME"),
+    ("cluster", "SLURM_CLUSTER_NAME"),
+];
+/// They describe only a job.
+const WITHOUT_EFFECT: [&str; 20] = [
     "comment",
     "wckey",
     "mail-type",
     "mail-user",
     "nice",
-    "clusters",
-    "cluster",
     "time-min",
     "wait-all-nodes",
-];
-/// A step's tasks share all of the job's memory and devices, and are bound to no core.
-const WITHOUT_EFFECT: [&str; 18] = [
-    "mem",
-    "mem-per-cpu",
-    "mem-per-gpu",
-    "gres",
+    "use-min-nodes",
     "gres-flags",
-    "gpus",
-    "gpus-per-node",
-    "cpus-per-gpu",
-    "gpu-bind",
-    "mem-bind",
-    "hint",
-    "ntasks-per-core",
-    "threads-per-core",
     "oversubscribe",
     "no-kill",
     "constraint",
+    "prefer",
     "licenses",
     "signal",
+    "reservation",
+    "tmp",
+    "cores-per-socket",
+    "extra-node-info",
+    "spread-job",
 ];
+/// The programs by which `mpirun` starts its own processes on a host.
+const LAUNCHERS: [&str; 5] = ["orted", "prted", "hydra_pmi_proxy", "hydra_bstrap_proxy", "pmi_proxy"];
 
 /// The input variables that hold in a job as well as outside, and their options.
 const VARIABLES: [(&str, &str); 7] = [
@@ -114,11 +114,6 @@ const VARIABLES: [(&str, &str); 7] = [
 
 /// Puts the options that variables give before those of the command line, which win.
 pub(super) fn with_environment(given: Vec<Given>) -> Vec<Given> {
-    // A profile often sets it for all jobs, so it is not refused like `--mpi`.
-    let mpi = std::env::var("SLURM_MPI_TYPE").ok().filter(|kind| !["", "none"].contains(&kind.as_str()));
-    if let Some(kind) = mpi.filter(|_| last(&given, &["mpi"]).is_none()) {
-        warn(&format!("SLURM_MPI_TYPE={kind} has no effect: start an MPI program with mpirun"));
-    }
     let read = |(variable, option): (&str, &'static str)| {
         let value = std::env::var(variable).ok()?;
         if ["wait", "cpus-per-task"].contains(&option) {
@@ -147,11 +142,26 @@ pub(super) struct Args {
     pub nodes: Option<(u32, u32)>,
     pub tasks_per_node: Option<u32>,
     pub cpus_per_task: Option<u32>,
-    pub gpus_per_task: Option<u32>,
+    pub resources: Resources,
+    /// `--job-name`.
+    pub name: Option<String>,
     pub required: Vec<String>,
     pub excluded: Vec<String>,
     pub is_cyclic: Option<bool>,
     pub overlaps: bool,
+    /// The tasks may use only the CPUs that the step has taken.
+    pub is_exact: bool,
+    /// `--whole`.
+    pub is_whole: bool,
+    /// The tasks start the processes of `mpirun`, so they get the job's whole share.
+    pub is_launcher: bool,
+    /// `--interactive`: one task that stands for the job's script.
+    pub is_interactive: bool,
+    /// `--mpi` or `SLURM_MPI_TYPE`.
+    pub mpi: Option<Protocols>,
+    /// The hosts of `--x11`.
+    pub x11: Option<String>,
+    pub is_verbose: bool,
     pub overcommits: bool,
     pub patience: Option<Duration>,
     pub directory: Option<String>,
@@ -198,6 +208,20 @@ fn take_choice(given: &mut Vec<Given>, name: &str, words: [&[&str]; 2]) -> Resul
     take(given, name).map(choose).transpose()
 }
 
+fn take_mpi(given: &mut Vec<Given>) -> Result<Option<Protocols>, Failure> {
+    if let Some(kind) = take(given, "mpi").filter(|kind| !kind.is_empty()) {
+        return kind.parse().map(Some).map_err(|why| Failure::new(format!("--mpi={kind}: {why}")));
+    }
+    // A profile often sets it for all jobs, so it is not refused like `--mpi`.
+    let Some(kind) = std::env::var("SLURM_MPI_TYPE").ok().filter(|kind| !kind.is_empty()) else {
+        return Ok(None);
+    };
+    Ok(kind
+        .parse::<Protocols>()
+        .inspect_err(|why| warn(&format!("SLURM_MPI_TYPE has no effect: {why}")))
+        .ok())
+}
+
 impl Args {
     /// Removes the options that mean nothing to a job.
     pub fn take(given: &mut Vec<Given>, words: Vec<String>) -> Result<Args, Failure> {
@@ -206,15 +230,10 @@ impl Args {
         {
             return Err(refused(name, value));
         }
-        if let Some(kind) = take(given, "mpi").filter(|kind| kind != "none") {
-            return Err(Failure::new(format!(
-                "--mpi={kind} cannot be honoured: start an MPI program with mpirun"
-            )));
+        if take(given, "slurmd-debug").is_some() {
+            warn("--slurmd-debug has no effect");
         }
-        let binding = take(given, "cpu-bind").or(take(given, "cpu_bind"));
-        if binding.is_some_and(|how| !["q", "quiet", "no", "none"].contains(&how.as_str())) {
-            warn("--cpu-bind has no effect");
-        }
+        let resources = Resources::take(given);
         given.retain(|(name, _)| !ALWAYS.contains(name));
         let number = |names: &[&str]| last(given, names).map(|(name, value)| count(name, value)).transpose();
         let range = |(name, value): &Given| {
@@ -224,18 +243,21 @@ impl Args {
         let (tasks, nodes) = (number(&["ntasks"])?, last(given, &["nodes"]).map(range).transpose()?);
         let (tasks_per_node, cpus_per_task) =
             (number(&["ntasks-per-node", "tasks-per-node"])?, number(&["cpus-per-task"])?);
-        let gpus = last(given, &["gpus-per-task"])
-            .and_then(|(_, value)| value.rsplit(':').next())
-            .filter(|count| *count != "0");
-        let gpus_per_task = gpus.map(|value| count("gpus-per-task", value)).transpose()?;
+        let name = last(given, &["job-name"]).map(|(_, name)| name.clone());
+        let overcommits = given.iter().any(|(name, _)| *name == "overcommit");
         let directory = last(given, &["chdir", "workdir"]).map(|(_, dir)| dir.clone());
         let wait = take(given, "wait")
             .map(|value| whole(&value).ok_or_else(|| refused("wait", &value)))
             .transpose()?;
         let mut has = |name| take(given, name).is_some();
-        let is_external = has("external-launcher");
-        let [is_quiet, overlaps, overcommits, keeps_counts, has_labels, is_unbuffered, has_terminal] =
-            ["quiet", "overlap", "overcommit", "preserve-env", "label", "unbuffered", "pty"].map(has);
+        let is_launcher = has("external-launcher")
+            || words.first().is_some_and(|word| LAUNCHERS.contains(&file_name(word)));
+        let [is_quiet, is_verbose, overlaps, keeps_counts, has_labels, is_unbuffered, has_terminal] =
+            ["quiet", "verbose", "overlap", "preserve-env", "label", "unbuffered", "pty"].map(&mut has);
+        let [is_exact, is_whole, is_interactive] = ["exact", "whole", "interactive"].map(has);
+        if has_terminal && (has_labels || last(given, &["input", "output", "error"]).is_some()) {
+            warn("--label, --input, --output and --error have no effect with --pty");
+        }
         Ok(Args {
             voice: Voice { command: "srun", is_quiet },
             words,
@@ -243,16 +265,24 @@ impl Args {
             nodes,
             tasks_per_node,
             cpus_per_task,
-            gpus_per_task,
+            resources,
+            name,
             required: Vec::new(),
             excluded: Vec::new(),
             is_cyclic: take_choice(given, "distribution", [&["block", "*"], &["cyclic"]])?,
-            overlaps: overlaps || is_external,
+            overlaps,
+            is_exact: is_exact || cpus_per_task.is_some(),
+            is_whole,
+            is_launcher,
+            is_interactive,
+            mpi: take_mpi(given)?,
+            x11: take_x11(given)?,
+            is_verbose,
             overcommits,
             patience: take_patience(given)?,
             directory,
             export: take(given, "export"),
-            keeps_counts,
+            keeps_counts: keeps_counts || is_interactive,
             files: ["input", "output", "error"].map(|name| take(given, name).filter(|path| !path.is_empty())),
             appends: take_choice(given, "open-mode", [&["truncate", "t"], &["append", "a"]])?,
             has_labels,
@@ -266,22 +296,43 @@ impl Args {
 
     /// Reads the options that a new job would have taken care of.
     pub fn take_for_existing_job(&mut self, given: Vec<Given>) -> Result<(), Failure> {
+        // A step's own list may be longer than a job's. A value with a slash names a file.
+        let hosts = |option: &str, value: &str| match value.contains('/') {
+            true => host_list(option, value).map_err(Failure::new),
+            false => Ok(files::host_list::expand(value)?),
+        };
         for (name, value) in given {
+            let repeated = REPEATED.iter().find(|(option, _)| *option == name);
             match name {
-                "nodelist" => self.required = host_list::expand(&value)?,
-                "exclude" => self.excluded = host_list::expand(&value)?,
+                "exclusive" => self.is_exact = true,
+                "nodelist" => self.required = hosts("--nodelist", &value)?,
+                "exclude" => self.excluded = hosts("--exclude", &value)?,
                 "time" => {
                     let limit = seconds(&value)
                         .ok_or_else(|| Failure::new(format!("Invalid --time specification: {value}")))?;
                     self.time_limit = (limit > 0).then(|| Duration::from_secs(limit));
                 }
-                _ if SETTLED.contains(&name) => {}
-                _ if WITHOUT_EFFECT.contains(&name) => warn(&format!("--{name} has no effect on a step")),
+                _ if READ.contains(&name) || self.resources.set(name, &value) => {}
+                _ if repeated.is_some_and(|(_, own)| std::env::var(own).is_ok_and(|own| own == value)) => {}
+                _ if repeated.is_some() || WITHOUT_EFFECT.contains(&name) => {
+                    warn(&format!("--{name} has no effect on a step"));
+                }
                 _ => return Err(refused(name, &value)),
             }
         }
+        self.resources.finish();
+        self.is_exact |= self.resources.cpus_per_gpu.is_some();
         Ok(())
     }
+
+    /// The name of the program, without its directory.
+    pub fn program(&self) -> &str {
+        self.words.first().map_or("", |word| file_name(word))
+    }
+}
+
+fn file_name(path: &str) -> &str {
+    path.rsplit('/').next().unwrap_or(path)
 }
 
 #[cfg(test)]
@@ -317,9 +368,14 @@ pub(super) mod tests {
 
     #[test]
     fn an_option_that_cannot_be_honoured_is_refused_by_name() {
-        for option in
-            ["--mpi=pmix", "--multi-prog", "--distribution=plane=2", "--dependency=1", "--ntasks=100001"]
-        {
+        for option in [
+            "--mpi=cray",
+            "--x11=some",
+            "--multi-prog",
+            "--distribution=plane=2",
+            "--dependency=1",
+            "--ntasks=100001",
+        ] {
             let (text, name) =
                 (read(&format!("{option} true")).unwrap_err().text, option.split('=').next().unwrap());
             assert!(text.starts_with(name), "{text}");

@@ -10,29 +10,36 @@ use std::time::{Duration, Instant};
 
 use files::watch::POLL;
 use ha::stream::terminal::{Raw, Size};
-use ha::stream::{CHUNK_BYTES, Frame, read_burst};
+use ha::stream::{CHUNK_BYTES, Frame, Usage, read_burst};
 use nix::sys::signal::Signal;
-use plan::slurm::KILL_WAIT_S;
+use plan::slurm::{KILL_WAIT_S, State};
 use plan::{Ranges, TaskRange};
+use pmi::{Action, Hub};
+use queue::steps::StepUsage;
 
 use super::args::Args;
-use super::hosts::{self, BACKLOG, Event, Link};
+use super::hosts::{self, BACKLOG, Context, Event, Link};
 use super::job::Job;
 use super::output::Output;
+use super::record::Recorder;
 use super::step::{Route, Step};
-use crate::Failure;
 use crate::slurm::allocation::End;
 use crate::slurm::signals::{ENDING, Signals};
+use crate::{Failure, warn};
 
 /// The failures of tasks that end within this time share a line.
 const TICK: Duration = Duration::from_millis(200);
 /// A task whose end is unknown counts as killed.
 const LOST: End = End::Killed(Signal::SIGKILL as i32);
 
+const AT_TIME_LIMIT: &str = "its time limit is reached";
+
 /// How a step has ended.
 pub(super) struct Outcome {
     /// The worst end of a task.
     pub worst: End,
+    /// As `sacct` shows it.
+    pub state: State,
     /// The user has sent SIGINT.
     pub is_interrupted: bool,
 }
@@ -110,6 +117,14 @@ struct Attendant<'a> {
     kill_at: Option<Instant>,
     /// The output cannot be written, and the tasks are being killed. Their ends are not reported.
     is_broken: bool,
+    /// The same for an aborted MPI program or a lack of memory. This is the step's end.
+    verdict: Option<End>,
+    hub: Hub,
+    /// The ranks that have ended.
+    ended: Ranges,
+    /// The last report of each host.
+    usage: Vec<Option<Usage>>,
+    limits_memory: bool,
 }
 
 impl Attendant<'_> {
@@ -121,6 +136,72 @@ impl Attendant<'_> {
     fn signal(&self, signal: Signal) {
         self.gives_up.store(true, Ordering::Relaxed);
         broadcast(&self.links, &Frame::Signal(signal as i32));
+    }
+
+    /// Kills the tasks, unless that has happened.
+    fn abort(&mut self, end: End, text: String) {
+        if self.verdict.is_none() && !self.is_broken {
+            self.verdict = Some(end);
+            self.errors.push(text);
+            self.signal(Signal::SIGKILL);
+        }
+    }
+
+    fn act(&mut self, actions: Vec<Action>) {
+        for action in actions {
+            match action {
+                Action::Send { to, message } => {
+                    _ = self.links.get(to).map(|link| link.send(Frame::Mpi(message)))
+                }
+                Action::Abort { code, text } => self.abort(End::Exited(code), text),
+            }
+        }
+    }
+
+    /// Tells the hub of a task's end. The tasks of a step that is being ended keep their grace period.
+    fn note_end(&mut self, rank: u32, end: End) {
+        if self.ended.insert(rank.into()) && !self.gives_up.load(Ordering::Relaxed) {
+            let actions = self.hub.task_ended(rank, end.status().into());
+            self.act(actions);
+        }
+    }
+
+    fn note_usage(&mut self, place: usize, usage: Usage) {
+        if usage.is_out_of_memory && self.limits_memory {
+            self.abort(End::Exited(1), format!("{}: StepId={}: Out Of Memory", self.hosts[place], self.name));
+        }
+        self.usage[place] = Some(usage);
+    }
+
+    /// The usage of all hosts.
+    fn total(&self) -> StepUsage {
+        let mut all = StepUsage::default();
+        for (host, usage) in self.hosts.iter().zip(&self.usage) {
+            let Some(usage) = usage else { continue };
+            all.user_ms += usage.user_ms;
+            all.system_ms += usage.system_ms;
+            all.total_rss_bytes += usage.total_rss_bytes;
+            all.read_bytes += usage.read_bytes;
+            all.written_bytes += usage.written_bytes;
+            if usage.max_rss_bytes > all.max_rss_bytes || all.max_rss_host.is_empty() {
+                all.max_rss_bytes = usage.max_rss_bytes;
+                all.max_rss_host.clone_from(host);
+                all.max_rss_task = usage.max_rss_task;
+            }
+        }
+        all
+    }
+
+    fn state(&self, end: End) -> State {
+        let cause = self.terminate_at.filter(|_| self.kill_at.is_some()).map(|(_, why)| why);
+        let lacks_memory = self.usage.iter().flatten().any(|usage| usage.is_out_of_memory);
+        match (end, cause) {
+            (_, Some(AT_TIME_LIMIT)) => State::Timeout,
+            (End::Exited(0), _) => State::Completed,
+            _ if lacks_memory => State::OutOfMemory,
+            (End::Exited(_), _) => State::Failed,
+            (End::Killed(_), _) => State::Cancelled,
+        }
     }
 
     fn write(&mut self, rank: u32, stream: usize, data: Option<&[u8]>) {
@@ -144,9 +225,12 @@ impl Attendant<'_> {
         (0..2).for_each(|stream| self.write(rank, stream, None));
         self.worst = self.worst.max(end);
         let has_failed = end != End::Exited(0);
-        if let (true, Some(place)) = (has_failed && !self.is_broken, self.places.get(rank as usize)) {
+        if let (true, Some(place)) =
+            (has_failed && !self.is_broken && self.verdict.is_none(), self.places.get(rank as usize))
+        {
             self.failures.entry((*place, words)).or_default().insert(rank.into());
         }
+        self.note_end(rank, end);
         self.end_within(
             (has_failed && self.args.ends_at_failure).then_some(Duration::ZERO),
             "a task has failed",
@@ -156,10 +240,12 @@ impl Attendant<'_> {
 
     fn lose(&mut self, place: usize, failure: &Failure) {
         self.worst = self.worst.max(LOST);
-        if !self.is_broken {
+        if !self.is_broken && self.verdict.is_none() {
             self.errors.push(format!("{}: {}", self.hosts[place], failure.text));
             self.end_within(Some(Duration::ZERO), "a host is lost");
         }
+        let ranks = (0..).zip(&self.places).filter(|(_, own)| **own == place).map(|(rank, _)| rank);
+        Vec::from_iter(ranks).into_iter().for_each(|rank| self.note_end(rank, LOST));
     }
 
     fn enforce_deadlines(&mut self) {
@@ -207,16 +293,29 @@ pub(super) fn run(
     step: Step,
     signals: Signals,
     is_revoked: Option<Arc<AtomicBool>>,
+    recorder: &Recorder,
 ) -> Result<Outcome, Failure> {
     let (input, output) = (input(&step)?, Output::open(args, &step)?);
+    if args.is_verbose {
+        for pmi::HostRanks { name, ranks } in &step.mpi.hosts {
+            let count = ranks.len();
+            args.voice
+                .info(&format!("launching StepId={}.{} on host {name}, {count} tasks", job.id, step.number));
+        }
+    }
     let raw = if args.has_terminal { Raw::enter()? } else { None };
     let (hosts, places) = (
         Vec::from_iter(step.hosts().map(str::to_owned)),
         step.tasks.iter().map(|(place, _)| *place).collect(),
     );
     let ((event, events), gives_up) = (mpsc::sync_channel(BACKLOG), Arc::new(AtomicBool::new(false)));
-    let shared = Arc::new(job.clone());
-    let connect = |(place, part)| hosts::connect(&shared, place, part, &event, &gives_up);
+    let context = Arc::new(Context {
+        job: job.clone(),
+        events: event,
+        gives_up: gives_up.clone(),
+        screen: step.screen,
+    });
+    let connect = |(place, (host, start))| hosts::connect(&context, place, host, start);
     let links: Vec<Link> = step.parts.into_iter().enumerate().map(connect).collect();
     let readers = links.iter().filter(|link| link.takes_input).cloned().collect();
     std::thread::spawn(move || pass_input(input, readers));
@@ -227,6 +326,7 @@ pub(super) fn run(
     let mut attendant = Attendant {
         args,
         name: format!("{}.{}", job.id, step.number),
+        usage: vec![None; hosts.len()],
         hosts,
         places,
         links,
@@ -238,8 +338,12 @@ pub(super) fn run(
         terminate_at: None,
         kill_at: None,
         is_broken: false,
+        verdict: None,
+        hub: Hub::new(&step.mpi),
+        ended: Ranges::default(),
+        limits_memory: step.limits_memory,
     };
-    attendant.end_within(args.time_limit, "its time limit is reached");
+    attendant.end_within(args.time_limit, AT_TIME_LIMIT);
     while open > 0 {
         attendant.enforce_deadlines();
         if is_revoked.as_ref().is_some_and(|flag| flag.load(Ordering::Relaxed)) {
@@ -251,8 +355,23 @@ pub(super) fn run(
         }
         match events.recv_timeout(TICK) {
             Ok(Event::Task(rank, frame)) => attendant.take(rank, frame),
+            Ok(Event::Usage(place, usage)) => {
+                attendant.note_usage(place, usage);
+                recorder.note(attendant.total());
+            }
+            Ok(Event::Mpi(place, message)) => {
+                let actions = attendant.hub.receive(place, message);
+                attendant.act(actions);
+            }
+            Ok(Event::Error(text)) => attendant.errors.push(text),
             Ok(Event::Closed(place, result)) => {
                 open -= 1;
+                if step.needs_new_server && result.is_ok() && attendant.usage[place].is_none() {
+                    let host = &attendant.hosts[place];
+                    warn(&format!(
+                        "{host} has started the job before the upgrade, so some options had no effect"
+                    ));
+                }
                 result.err().iter().for_each(|failure| attendant.lose(place, failure));
             }
             Err(_) => {}
@@ -260,5 +379,10 @@ pub(super) fn run(
     }
     drop(raw);
     attendant.report();
-    Ok(Outcome { worst: attendant.worst, is_interrupted: is_interrupted.load(Ordering::SeqCst) })
+    let worst = attendant.verdict.unwrap_or(attendant.worst);
+    Ok(Outcome {
+        worst,
+        state: attendant.state(worst),
+        is_interrupted: is_interrupted.load(Ordering::SeqCst),
+    })
 }

@@ -6,7 +6,9 @@ use std::sync::mpsc::{self, SyncSender};
 use std::time::Instant;
 
 use files::disk;
-use ha::stream::{Frame, Received, Start, Stream, tasks};
+use ha::stream::tasks::{self, INPUT_WINDOW};
+use ha::stream::x11::{Connections, Screen};
+use ha::stream::{Frame, Received, Start, Stream, Usage};
 use queue::paths::QueuePaths;
 use queue::streams;
 
@@ -14,8 +16,8 @@ use super::job::Job;
 use crate::Failure;
 use crate::qrsh::TASK_WITHIN;
 
-/// The most pieces of input that a host's slowest task may be behind.
-const INPUT_WINDOW: usize = 256;
+/// The most pieces of input that wait in memory for their way to a host.
+const UNSENT_MAX: usize = 4;
 /// The most frames that wait between two threads.
 pub(super) const BACKLOG: usize = 32;
 
@@ -23,6 +25,12 @@ pub(super) const BACKLOG: usize = 32;
 pub(super) enum Event {
     /// The output or the end of the task of this rank.
     Task(u32, Frame),
+    /// What the tasks of the host at this place have used.
+    Usage(usize, Usage),
+    /// A message of that host for the hub of MPI programs.
+    Mpi(usize, pmi::Message),
+    /// A failure that does not end the step.
+    Error(String),
     /// The last event of the host at this place. Without a failure, all its tasks have ended.
     Closed(usize, Result<(), Failure>),
 }
@@ -33,6 +41,8 @@ pub(super) struct Link {
     orders: mpsc::Sender<Frame>,
     /// Has an entry for each piece of input that is not acknowledged.
     window: SyncSender<()>,
+    /// Has one for each that is still in `orders`.
+    unsent: SyncSender<()>,
     pub takes_input: bool,
     pub is_here: bool,
 }
@@ -40,52 +50,105 @@ pub(super) struct Link {
 impl Link {
     /// Only input can wait. Returns false once the host's tasks have ended.
     pub fn send(&self, frame: Frame) -> bool {
-        (!matches!(frame, Frame::Input(_)) || self.window.send(()).is_ok()) && self.orders.send(frame).is_ok()
+        let has_room = || self.window.send(()).is_ok() && self.unsent.send(()).is_ok();
+        (!matches!(frame, Frame::Input(_)) || has_room()) && self.orders.send(frame).is_ok()
     }
+}
+
+/// The other end of a [`Link`].
+struct Orders {
+    frames: mpsc::Receiver<Frame>,
+    unsent: mpsc::Receiver<()>,
+}
+
+impl Orders {
+    /// Waits for a frame, and also returns those behind it.
+    fn next_batch(&self) -> Option<Vec<Frame>> {
+        let first = self.frames.recv().ok()?;
+        let batch = Vec::from_iter([first].into_iter().chain(self.frames.try_iter().take(BACKLOG)));
+        batch
+            .iter()
+            .filter(|frame| matches!(frame, Frame::Input(_)))
+            .for_each(|_| _ = self.unsent.try_recv());
+        Some(batch)
+    }
+}
+
+/// What the connections to all hosts of a step share.
+pub(super) struct Context {
+    pub job: Job,
+    pub events: SyncSender<Event>,
+    /// Ends the wait for a host's first answer.
+    pub gives_up: Arc<AtomicBool>,
+    pub screen: Option<Screen>,
 }
 
 /// Receives from one host.
 struct Follower {
-    events: SyncSender<Event>,
+    context: Arc<Context>,
+    place: usize,
+    replies: mpsc::Sender<Frame>,
     window: mpsc::Receiver<()>,
     running: usize,
+    connections: Connections,
 }
 
 impl Follower {
+    fn tell(&self, event: Event) {
+        let _srun_ends = self.context.events.send(event);
+    }
+
     fn take(&mut self, frame: Frame) -> Result<(), Failure> {
-        match frame {
-            Frame::InputTaken => _ = self.window.try_recv(),
-            Frame::Of(rank, frame) => {
+        match (frame, &self.context.screen) {
+            (Frame::InputTaken, _) => _ = self.window.try_recv(),
+            (Frame::Of(rank, frame), _) => {
                 self.running -= usize::from(matches!(*frame, Frame::Exit(_) | Frame::Killed(_)));
-                let _srun_ends = self.events.send(Event::Task(rank, *frame));
+                self.tell(Event::Task(rank, *frame));
             }
-            Frame::Started => {}
+            (Frame::Usage(usage), _) => self.tell(Event::Usage(self.place, usage)),
+            (Frame::Mpi(message), _) => self.tell(Event::Mpi(self.place, message)),
+            (Frame::X11Open(number, head), Some(screen)) => {
+                let replies = self.replies.clone();
+                let send = move |frame| replies.send(frame).is_ok();
+                if let Err(error) = screen.open(&self.connections, number, head, send) {
+                    self.tell(Event::Error(format!("can't reach the X display: {error}")));
+                }
+            }
+            (Frame::X11(number, data), _) => self.connections.receive(number, data),
+            (Frame::Started, _) => {}
             _ => return Err(Failure::new("the job has started before the upgrade, and cannot run steps")),
         }
         Ok(())
     }
 
-    fn run_here(&mut self, start: Start, orders: mpsc::Receiver<Frame>) -> Result<(), Failure> {
+    fn run_here(&mut self, mut start: Start, orders: Orders) -> Result<(), Failure> {
+        /// Ends the orders, whose senders live as long as this process.
+        const OVER: Frame = Frame::Exit(0);
+        queue::steps::host::bind(&mut start);
         let (report, reports) = mpsc::sync_channel(BACKLOG);
-        std::thread::spawn(move || tasks::run(&start, orders, &report));
+        let runner = std::thread::spawn(move || {
+            let frames = std::iter::from_fn(|| orders.next_batch()).flatten();
+            tasks::run(&start, frames.take_while(|frame| *frame != OVER), &report);
+        });
+        let lost = || Failure::new("the tasks are lost");
         while self.running > 0 {
-            self.take(reports.recv().map_err(|_| Failure::new("the tasks are lost"))?)?;
+            self.take(reports.recv().map_err(|_| lost())?)?;
         }
-        Ok(())
+        // The runner removes its files before this process ends.
+        drop(reports);
+        let _is_over = self.replies.send(OVER);
+        runner.join().map_err(|_| lost())
     }
 
-    /// `gives_up` ends the wait for the host's first answer.
-    fn run_there(
-        &mut self,
-        job: &Job,
-        (host, start): (String, Start),
-        orders: mpsc::Receiver<Frame>,
-        gives_up: &AtomicBool,
-    ) -> Result<(), Failure> {
-        let name = streams::prefix_for_tasks(job.key, &host) + &disk::unique();
+    fn run_there(&mut self, host: &str, start: Start, orders: Orders) -> Result<(), Failure> {
+        let context = self.context.clone();
+        let Context { job, gives_up, .. } = &*context;
+        let name = streams::prefix_for_tasks(job.key, host) + &disk::unique();
         let (stream, mut sender) = Stream::create(&job.layout.streams(), &name, start)?;
         let (mut receiver, begun, mut has_answered) = (stream.receiver(), Instant::now(), false);
-        let sending = std::thread::spawn(move || orders.iter().try_for_each(|frame| sender.send(&frame)));
+        let sending = std::thread::spawn(move || {
+            std::iter::from_fn(|| orders.next_batch()).try_for_each(|batch| sender.send_all(&batch))
+        });
         let mut follow = || {
             while self.running > 0 {
                 match receiver.receive()? {
@@ -116,29 +179,26 @@ impl Follower {
 }
 
 /// Starts the tasks on the host at `place` in the step.
-pub(super) fn connect(
-    job: &Arc<Job>,
-    place: usize,
-    part: (String, Start),
-    events: &SyncSender<Event>,
-    gives_up: &Arc<AtomicBool>,
-) -> Link {
-    let ((order, orders), (credit, window)) = (mpsc::channel(), mpsc::sync_channel(INPUT_WINDOW));
-    let tasks = part.1.step.as_ref().map_or(&[][..], |step| &step.tasks);
-    let link = Link {
-        orders: order,
-        window: credit,
-        is_here: job.is_here(&part.0),
-        takes_input: tasks.iter().any(|task| task.files[0].is_none()),
+pub(super) fn connect(context: &Arc<Context>, place: usize, host: String, start: Start) -> Link {
+    let (order, frames) = mpsc::channel();
+    let (credit, window) = mpsc::sync_channel(INPUT_WINDOW);
+    let (room, unsent) = mpsc::sync_channel(UNSENT_MAX);
+    let tasks = start.step.as_ref().map_or(&[][..], |step| &step.tasks);
+    let is_here = context.job.is_here(&host);
+    let takes_input = tasks.iter().any(|task| task.files[0].is_none());
+    let mut follower = Follower {
+        context: context.clone(),
+        place,
+        replies: order.clone(),
+        window,
+        running: tasks.len(),
+        connections: Connections::default(),
     };
-    let mut follower = Follower { events: events.clone(), window, running: tasks.len() };
-    let (job, gives_up) = (job.clone(), gives_up.clone());
     std::thread::spawn(move || {
-        let result = match job.is_here(&part.0) {
-            true => follower.run_here(part.1, orders),
-            false => follower.run_there(&job, part, orders, &gives_up),
-        };
-        let _srun_ends = follower.events.send(Event::Closed(place, result));
+        let orders = Orders { frames, unsent };
+        let result =
+            if is_here { follower.run_here(start, orders) } else { follower.run_there(&host, start, orders) };
+        follower.tell(Event::Closed(place, result));
     });
-    link
+    Link { orders: order, window: credit, unsent: room, takes_input, is_here }
 }

@@ -4,9 +4,13 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use files::layout::Layout;
-use files::{host_list, users, version};
-use plan::slurm::{CLUSTER, QOS, Reach, Signal, raw_id};
+use files::{host_list, users};
+use plan::hardware::{Hardware, gpus_of};
+use plan::slurm::{Reach, Signal};
+use plan::steps::Capacity;
 use plan::{Command, Ranges, RunKey, Share, TaskId};
+use queue::grant::Grant;
+use queue::steps::host::{self, SHARES, Shares};
 use queue::variables::{RUN, STEPS};
 use queue::{heartbeat, inbox, recover};
 
@@ -14,6 +18,9 @@ use crate::exported::exported;
 use crate::slurm::JobRef;
 use crate::slurm::allocation::Allocation;
 use crate::{Failure, find, view};
+
+/// `SLURM_STEP_ID` of a step with `--interactive`, as in Slurm.
+pub(super) const INTERACTIVE_STEP: u32 = 0xffff_fffa;
 
 #[derive(Debug, Clone)]
 pub(super) struct Job {
@@ -32,10 +39,10 @@ pub(super) struct Job {
     pub variables: BTreeMap<String, String>,
     /// The variables that name it, if the caller lacks them. Snakemake removes them, and Slurm sets them again for each task.
     pub restored: BTreeMap<String, String>,
-    /// The file of its steps, if the caller shares one.
-    pub ledger: Option<PathBuf>,
-    /// The number of a step without that file.
-    pub first_step: u32,
+    /// Its GPUs and memory. `None` if release 0.3.0 has started it.
+    pub shares: Option<Shares>,
+    /// The file that its steps on this host share, if the caller has one.
+    pub local_record: Option<PathBuf>,
     /// This process is a part of one of its steps.
     pub is_in_step: bool,
     /// It is a batch job on one host, which starts no task server by itself.
@@ -68,6 +75,11 @@ fn means(wanted: &JobRef, key: RunKey) -> bool {
     wanted.job == key.job && wanted.tasks.as_ref().is_none_or(|tasks| tasks.contains(key.task.0))
 }
 
+/// The shares in a job's variables, unless another job has left them there.
+fn shares_in(variables: &BTreeMap<String, String>, key: RunKey) -> Option<Shares> {
+    host::decode::<Shares>(variables.get(SHARES)).filter(|shares| shares.run == Some(key))
+}
+
 impl Job {
     fn from_variables(layout: &Layout, variables: &BTreeMap<String, String>) -> Option<Job> {
         let key: RunKey = variables.get(RUN)?.parse().ok()?;
@@ -83,17 +95,18 @@ impl Job {
             own_host: None,
             variables: BTreeMap::new(),
             restored: BTreeMap::new(),
-            ledger: None,
-            first_step: 0,
+            shares: shares_in(variables, key),
+            local_record: None,
             is_in_step: false,
             lacks_server: false,
         })
     }
 
-    fn from_queue(layout: &Layout, wanted: &JobRef, id: &str) -> Result<Job, Failure> {
+    fn from_queue(layout: &Layout, wanted: JobRef, id: &str) -> Result<Job, Failure> {
         let unconfirmed =
             |why: &str| Failure::new(format!("Unable to confirm allocation for job {id}: {why}"));
         let queue = recover::view(layout)?.queue;
+        let wanted = wanted.resolve_live(&queue);
         let Some(job) = queue.jobs.get(&wanted.job) else {
             let has_ended = queue.accepted.contains(wanted.job.0);
             return Err(unconfirmed(if has_ended {
@@ -117,7 +130,17 @@ impl Job {
             return Err(unconfirmed("the job runs in a VM"));
         }
         let (task, shares) = (job.new.array.map(|_| key.task), &run.allocation.shares);
-        let (settings, id) = (view::settings(layout)?, raw_id(key.job, task));
+        let settings = view::settings(layout)?;
+        let id = job.new.raw_id(task);
+        // The limits are those of the present settings. Without its queue the job counts as having none.
+        let config = settings.queue_index(run.allocation.queue()).map(|index| &settings.queues[index]);
+        let grant = config
+            .map(|config| Grant::new(&settings, config, &job.new, &run.allocation, "", &Hardware::default()));
+        let amounts = Shares {
+            gpus: shares.iter().map(|share| share.gpus().len() as u32).collect(),
+            memory_bytes: grant.map(|grant| grant.memory_on_hosts).unwrap_or_default(),
+            ..Shares::default()
+        };
         // An exclusive job has all CPUs of its hosts.
         let with_cpus = |share: &Share| {
             if !job.new.request.is_exclusive() {
@@ -135,8 +158,8 @@ impl Job {
             ("SLURM_JOB_UID", me.uid.to_string()),
             ("SLURM_JOB_GID", me.gid.to_string()),
             ("SLURM_JOB_PARTITION", settings.queue_name(run.allocation.queue()).to_owned()),
-            ("SLURM_JOB_QOS", QOS.into()),
-            ("SLURM_CLUSTER_NAME", CLUSTER.into()),
+            ("SLURM_JOB_QOS", run.allocation.qos_name().to_owned()),
+            ("SLURM_CLUSTER_NAME", settings.cluster_name().to_owned()),
             ("SLURM_NODELIST", host_list::compress(shares.iter().map(|share| share.host.as_str()))),
         ];
         let account = job.new.slurm_account().map(|account| ("SLURM_JOB_ACCOUNT", account.to_owned()));
@@ -154,8 +177,8 @@ impl Job {
                 .chain(account)
                 .map(|(name, value)| (name.to_owned(), value))
                 .collect(),
-            ledger: None,
-            first_step: std::process::id(),
+            shares: Some(amounts),
+            local_record: None,
             is_in_step: false,
             lacks_server: shares.len() == 1 && !(job.new.request.interactive && job.new.slurm.is_some()),
         })
@@ -166,16 +189,23 @@ impl Job {
         let (layout, variables) = (find::layout()?, exported());
         let invalid = || Failure::new(format!("Invalid job id specified: {id}"));
         let mut wanted = JobRef::parse(id).filter(|wanted| wanted.step.is_none()).ok_or_else(invalid)?;
-        let own_run = variables.get(RUN).and_then(|key| key.parse().ok()).filter(|key| means(&wanted, *key));
-        wanted.tasks = own_run.map(|key| Ranges::from_iter([key.task.0])).or(wanted.tasks);
+        let is_task_number =
+            |key: RunKey| shares_in(&variables, key).is_some_and(|own| own.task_number == Some(wanted.job.0));
+        let own_run: Option<RunKey> = variables.get(RUN).and_then(|key| key.parse().ok());
+        let own_run = own_run.filter(|key| means(&wanted, *key) || is_task_number(*key));
+        if let Some(key) = own_run {
+            wanted.job = key.job;
+            wanted.tasks = Some(Ranges::from_iter([key.task.0]));
+        }
         let known = own_run.and_then(|_| Job::from_variables(&layout, &variables));
-        let mut job = known.map_or_else(|| Job::from_queue(&layout, &wanted, id), Ok)?;
+        let mut job = known.map_or_else(|| Job::from_queue(&layout, wanted, id), Ok)?;
         if own_run == Some(job.key) {
             job.own_host = variables.get("SLURMD_NODENAME").or(variables.get("HOSTNAME")).cloned();
         }
         if own_run.is_some() || id_in_environment() == Some(job.id.to_string()) {
-            job.ledger = variables.get(STEPS).map(PathBuf::from);
-            job.is_in_step = variables.contains_key("SLURM_STEP_ID");
+            job.local_record = variables.get(STEPS).map(PathBuf::from);
+            job.is_in_step =
+                variables.get("SLURM_STEP_ID").is_some_and(|step| step.parse() != Ok(INTERACTIVE_STEP));
             job.variables = variables;
         }
         Ok(job)
@@ -194,6 +224,42 @@ impl Job {
         self.variables.get(name)?.parse().ok().filter(|number| *number > 0)
     }
 
+    /// What it has on each host. The types of the GPUs are looked up only for a step that asks for a `kind`.
+    pub fn capacities(&self, kind: Option<&str>) -> Result<Vec<Capacity>, Failure> {
+        let shares = self.shares.clone().unwrap_or_default();
+        let is_known = shares.gpu_kind.is_some() || shares.gpus.iter().all(|count| *count == 0);
+        let mut kinds = if kind.is_none() || is_known { Vec::new() } else { self.gpu_kinds()? };
+        kinds.resize(self.hosts.len(), Vec::new());
+        let capacity = |(place, ((_, cpus), mut gpus)): (usize, (&(String, u32), Vec<String>))| {
+            let count = shares.gpus.get(place).map_or(0, |count| *count as usize);
+            gpus.resize(count, shares.gpu_kind.clone().unwrap_or_default());
+            Capacity { cpus: *cpus, gpus, memory_bytes: shares.memory_bytes.get(place).copied().unwrap_or(0) }
+        };
+        Ok(self.hosts.iter().zip(kinds).enumerate().map(capacity).collect())
+    }
+
+    /// The type of each of its GPUs on each host.
+    fn gpu_kinds(&self) -> Result<Vec<Vec<String>>, Failure> {
+        let queue = recover::view(&self.layout)?.queue;
+        let settings = view::settings(&self.layout)?;
+        let on_host = |share: &Share| {
+            let hardware = heartbeat::read(&self.layout, &share.host)?.map(|status| status.hardware);
+            let all = gpus_of(settings.host(&share.host), &hardware.unwrap_or_default(), &settings.policy);
+            let kind =
+                |number: &u32| all.get(*number as usize).map(|gpu| gpu.kind.clone()).unwrap_or_default();
+            Ok(share.gpus().iter().map(kind).collect())
+        };
+        let runs = queue.jobs.get(&self.key.job).into_iter().flat_map(|job| job.runs_among(None));
+        runs.filter(|(key, _)| *key == self.key)
+            .flat_map(|(_, run)| &run.allocation.shares)
+            .map(on_host)
+            .collect()
+    }
+
+    pub fn why_no_gpus(&self) -> &'static str {
+        if self.shares.is_some() { "the job has no GPUs" } else { "the job has started before the upgrade" }
+    }
+
     pub fn is_here(&self, host: &str) -> bool {
         self.own_host.as_deref() == Some(host)
     }
@@ -204,14 +270,13 @@ impl Job {
 
     /// Makes sure that task servers will answer on these hosts.
     pub fn start_task_servers<'a>(&self, mut hosts: impl Iterator<Item = &'a str>) -> Result<(), Failure> {
-        if hosts.all(|host| self.is_here(host)) {
+        if !self.lacks_server || hosts.all(|host| self.is_here(host)) {
             return Ok(());
         }
-        version::require(self.layout.root(), version::SCHEDULER, "a step on another host")?;
         let signal = Signal { number: nix::sys::signal::Signal::SIGCONT as i32, reach: Reach::TaskServer };
         let wake =
             Command::Signal { job: self.key.job, tasks: Some(Ranges::from_iter([self.key.task.0])), signal };
-        Ok(inbox::hand_in(&self.layout, self.lacks_server.then_some(wake).as_slice())?)
+        Ok(inbox::hand_in(&self.layout, &[wake])?)
     }
 }
 

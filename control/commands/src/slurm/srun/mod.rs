@@ -2,10 +2,10 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `args` | the options |
+//! | `args`, `resources` | the options |
 //! | `job` | finds the job and its hosts |
-//! | `layout` | decides which host gets which tasks |
-//! | `ledger` | numbers the steps, and keeps those that run at once on different CPUs |
+//! | `layout` | works out what the step needs of the job |
+//! | `record` | waits for that, and notes the step's usage and end for the listings |
 //! | `step` | what each host is to run |
 //! | `hosts` | runs the tasks of this host directly, and the others through the streams that `qrsh -inherit` uses |
 //! | `attend`, `output` | pass on input, signals and output, and work out the exit code |
@@ -19,28 +19,28 @@ mod attend;
 mod hosts;
 mod job;
 mod layout;
-mod ledger;
 mod output;
+mod record;
+mod resources;
 mod step;
 
 use std::ffi::OsString;
 use std::io::Write;
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
-
-use files::disk;
-use files::watch::POLL;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use super::allocation::{Allocation, End, Request, take};
-use super::signals::Signals;
+use super::signals::{self, Signals};
 use super::{USAGE_ERROR, VERSION, submit};
 use crate::options::getopt::{self, Given};
 use crate::options::slurm::OPTIONS;
 use crate::{Failure, text_args};
 use args::Args;
+use attend::Outcome;
 use job::Job;
 use layout::Shape;
-use ledger::Ledger;
+use record::Recorder;
 use step::Step;
 
 const HELP: &str = "\
@@ -54,15 +54,29 @@ Tasks
   -N, --nodes=N[-M]             the number of nodes
   --ntasks-per-node=N           at most N tasks on a node
   -c, --cpus-per-task=N         the CPUs that a task takes
-  --gpus-per-task=N             the GPUs that a task sees
   -w, --nodelist=LIST           use these nodes
   -x, --exclude=LIST            do not use these
-  -m, --distribution=block|cyclic   the order of the ranks
-  --overlap                     do not wait for the CPUs that other steps of the job use
-  -O, --overcommit              allow more tasks than the job has CPUs
+  -m, --distribution=NODES[:SOCKETS]   the order of the ranks: block or cyclic
+  --mpi=none|pmi2|pmix|list     what MPI programs are offered (default: all)
+  --interactive                 one task on the first node, which takes nothing from other steps
+  -J, --job-name=NAME           the step's name
   --jobid=ID                    run in this job of yours
   -D, --chdir=DIR               the working directory
   --export=ALL|NONE|NAME[=VALUE],...   the variables to pass on
+
+Resources within the job. A step waits until they are free.
+  --gres=gpu[:TYPE]:N|none      its GPUs on each node (default: it sees all of the job's)
+  -G, --gpus=N, --gpus-per-node=N, --gpus-per-task=N, --ntasks-per-gpu=N, --cpus-per-gpu=N
+  --mem=SIZE, --mem-per-cpu=SIZE, --mem-per-gpu=SIZE   its memory (default: it shares the job's)
+  --exact, --exclusive          use only the CPUs of its tasks
+  --overlap                     do not wait for other steps, and delay none
+  -O, --overcommit              allow more tasks than the job has CPUs
+
+Binding
+  --cpu-bind=[verbose,]none|threads|cores|sockets|ldoms|rank|map_cpu:LIST|mask_cpu:LIST
+  --gpu-bind=[verbose,]none|closest|per_task:N|single:N|map_gpu:LIST|mask_gpu:LIST
+  --hint=nomultithread|multithread|compute_bound|memory_bound
+  --threads-per-core=N, --ntasks-per-core=N, --ntasks-per-socket=N
 
 Input and output
   -l, --label                   begin each line with the task's rank
@@ -72,12 +86,14 @@ Input and output
   -e, --error=all|none|RANK|PATH
   --open-mode=append|truncate
   --pty                         give the first task a terminal
+  --x11[=all|first|last]        give the tasks your X display
 
 Control
   -t, --time=TIME               the time limit
   -K, --kill-on-bad-exit[=0|1]  end all tasks when one fails
   -W, --wait=SECONDS            end all tasks this long after the first has ended
   -I, --immediate[=SECONDS]     fail unless it starts at once, or in this time
+  -v, --verbose                 name the hosts of the step
   -Q, --quiet                   print only errors
   --help                        this text
 ";
@@ -98,6 +114,7 @@ fn srun(args: Vec<OsString>) -> Result<(), Failure> {
     }
     submit::check_together(&given)?;
     ha::stream::raise_file_limit();
+    signals::survive_large_files()?;
     given = args::with_environment(given);
     let named = take(&mut given, "jobid");
     let status = match named.or_else(job::id_in_environment) {
@@ -112,7 +129,7 @@ fn about_itself(option: (&str, &str)) -> Option<&'static str> {
     match option {
         ("help" | "usage", _) => Some(HELP),
         ("version", _) => Some(VERSION),
-        ("mpi", "list") => Some("MPI plugin types are...\n\tnone"),
+        ("mpi", "list") => Some(pmi::Protocols::LIST),
         _ => None,
     }
 }
@@ -120,26 +137,17 @@ fn about_itself(option: (&str, &str)) -> Option<&'static str> {
 fn in_job(id: &str, mut given: Vec<Given>, words: Vec<String>) -> Result<u8, Failure> {
     let mut args = Args::take(&mut given, words)?;
     args.take_for_existing_job(given)?;
-    let job = Job::find(id)?;
-    let shape = Shape::new(&args, &job)?;
-    let (_ledger, number, counts) = reserve(&args, &job, &shape)?;
-    let step = Step::new(&args, &job, number, shape.ranks(&counts))?;
-    job.start_task_servers(step.hosts())?;
-    Ok(attend::run(&args, &job, step, Signals::catch()?, None)?.worst.status())
+    Ok(run_step(&args, &Job::find(id)?, None, None)?.worst.status())
 }
 
 fn in_new_job(mut given: Vec<Given>, words: Vec<String>) -> Result<u8, Failure> {
     let args = Args::take(&mut given, words)?;
-    let name = args.words[0].rsplit('/').next().unwrap_or_default();
+    let name = args.program();
     let request =
         Request { voice: args.voice, name, words: &args.words, given: &given, patience: args.patience };
     let (allocation, signals) = Allocation::request(&request)?;
     let run = || {
-        let job = Job::of_allocation(&allocation)?;
-        let shape = Shape::new(&args, &job)?;
-        let (_, number, counts) = reserve(&args, &job, &shape)?;
-        let step = Step::new(&args, &job, number, shape.ranks(&counts))?;
-        attend::run(&args, &job, step, signals, Some(allocation.is_revoked.clone()))
+        run_step(&args, &Job::of_allocation(&allocation)?, Some(signals), Some(allocation.is_revoked.clone()))
     };
     let end = run().and_then(|outcome| {
         if outcome.is_interrupted && outcome.worst != End::Exited(0) {
@@ -151,38 +159,22 @@ fn in_new_job(mut given: Vec<Given>, words: Vec<String>) -> Result<u8, Failure> 
     end.map(End::status)
 }
 
-/// Waits until the job has CPUs for the step. Returns the ledger that holds them, the step's number, and its tasks on each host.
-fn reserve(args: &Args, job: &Job, shape: &Shape) -> Result<(Option<Ledger>, u32, Vec<u32>), Failure> {
-    let cpus: Vec<u32> = job.hosts.iter().map(|(_, cpus)| *cpus).collect();
-    let when_idle =
-        shape.place(&cpus).ok_or_else(|| job.refusal("More processors requested than permitted"))?;
-    // The job may have removed its `TMPDIR`.
-    let ledger = job.ledger.as_ref().map(|path| disk::optional(Ledger::open(path))).transpose()?.flatten();
-    let Some(ledger) = ledger else { return Ok((None, job.first_step, when_idle)) };
-    // A task that starts a step would wait for its own CPUs.
-    if args.overlaps || shape.overcommits || job.is_in_step {
-        let number = ledger.next_number()?;
-        return Ok((Some(ledger), number, when_idle));
-    }
-    let (begun, mut pause, mut has_waited) = (Instant::now(), Duration::from_millis(10), false);
-    loop {
-        if let Some(counts) = ledger.take(&cpus, shape)? {
-            if has_waited {
-                args.voice.info(&format!("Step created for job {}", job.id));
-            }
-            let number = ledger.next_number()?;
-            return Ok((Some(ledger), number, counts));
-        }
-        if args.patience.is_some_and(|patience| begun.elapsed() >= patience) {
-            return Err(job.refusal("Requested nodes are busy"));
-        }
-        if !std::mem::replace(&mut has_waited, true) {
-            args.voice.info(&format!(
-                "Job {} step creation temporarily disabled, retrying (Requested nodes are busy)",
-                job.id
-            ));
-        }
-        std::thread::sleep(pause);
-        pause = POLL.min(pause * 2);
-    }
+/// Waits for the step's resources, and runs it. Without `signals`, a signal ends that wait.
+fn run_step(
+    args: &Args,
+    job: &Job,
+    signals: Option<Signals>,
+    is_revoked: Option<Arc<AtomicBool>>,
+) -> Result<Outcome, Failure> {
+    let shape = Shape::new(args, job)?;
+    let seat = record::wait_for_seat(args, job, &shape)?;
+    let signals = signals.map_or_else(Signals::catch, Ok)?;
+    let step = Step::new(args, job, &shape, &seat.admitted);
+    let recorder = Recorder::start(seat);
+    let outcome = step.and_then(|step| {
+        job.start_task_servers(step.hosts())?;
+        attend::run(args, job, step, signals, is_revoked, &recorder)
+    });
+    recorder.finish(outcome.as_ref().ok());
+    outcome
 }

@@ -3,20 +3,29 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use files::host_list;
+use files::{host_list, version};
 use ha::stream::terminal::Size;
+use ha::stream::x11::Screen;
 use ha::stream::{Start, Task};
+use plan::steps::binding::GpuBind;
+use plan::steps::{Gpus, Memory, Part};
+use pmi::{HostRanks, Plan, Protocols};
 use queue::slurm::{FileNames, file_name};
+use queue::steps::Admitted;
+use queue::steps::host::{self, Placement};
 
 use super::args::Args;
-use super::job::Job;
+use super::job::{INTERACTIVE_STEP, Job};
+use super::layout::Shape;
 use crate::exported::exported;
 use crate::options::values;
+use crate::slurm::allocation::{self, X11};
 use crate::{Failure, find};
 
 const NULL: &str = "/dev/null";
 /// The variables that a task has without `--export=ALL`, besides those of the scheduler.
-const BASIC: [&str; 7] = ["HOME", "USER", "LOGNAME", "PATH", "TMPDIR", "TERM", "CUDA_VISIBLE_DEVICES"];
+const BASIC: [&str; 8] =
+    ["HOME", "USER", "LOGNAME", "PATH", "TMPDIR", "TERM", "CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"];
 
 /// Where a task's input comes from, or where its output goes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,6 +46,14 @@ pub(super) struct Step {
     /// For each rank: its place in `parts`, and the routes of its standard input, output and error.
     pub tasks: Vec<(usize, [Route; 3])>,
     pub appends: bool,
+    /// For the hub of MPI programs.
+    pub mpi: Plan,
+    /// The display to which the tasks' X connections go.
+    pub screen: Option<Screen>,
+    /// It has a limit of memory of its own.
+    pub limits_memory: bool,
+    /// It has options that a task server of release 0.3.0 ignores.
+    pub needs_new_server: bool,
 }
 
 /// Writes a list such as `2(x3),1`.
@@ -88,9 +105,36 @@ fn routes(args: &Args, names: &FileNames<'_>, directory: &str) -> [Route; 3] {
     [0, 1, 2].map(route)
 }
 
+/// The protocols for MPI programs. `is_local` says that all tasks run on this host.
+fn protocols(args: &Args, job: &Job, tasks: u32, is_local: bool) -> Result<Protocols, Failure> {
+    // A single task may run several MPI programs, or `mpirun`. Each of those works without a server.
+    let default = if tasks == 1 { Protocols::None } else { Protocols::Any };
+    let wanted = if args.is_launcher { Protocols::None } else { args.mpi.unwrap_or(default) };
+    if wanted == Protocols::None
+        || is_local
+        || (job.shares.is_some() && version::allows(job.layout.root(), version::SCHEDULER_5)?)
+    {
+        return Ok(wanted);
+    }
+    if args.mpi.is_some() {
+        crate::warn(
+            "--mpi and SLURM_MPI_TYPE have no effect until the upgrade is finalized, and in a job that is older",
+        );
+    }
+    Ok(Protocols::None)
+}
+
+/// The hosts that get a display, and the user's own. The choice of `salloc` or of an outer step holds only with a display.
+fn x11(args: &Args) -> Result<Option<(String, Screen)>, Failure> {
+    match &args.x11 {
+        Some(hosts) => Ok(Some((hosts.clone(), allocation::screen()?))),
+        None => Ok(std::env::var(X11).ok().and_then(|hosts| Some((hosts, allocation::screen().ok()?)))),
+    }
+}
+
 impl Step {
-    /// `ranks` has an entry for each of the job's hosts.
-    pub fn new(args: &Args, job: &Job, number: u32, ranks: Vec<Vec<u32>>) -> Result<Step, Failure> {
+    pub fn new(args: &Args, job: &Job, shape: &Shape, admitted: &Admitted) -> Result<Step, Failure> {
+        let number = admitted.number;
         let here = find::working_directory()?;
         let directory = args
             .directory
@@ -108,30 +152,69 @@ impl Step {
         let appends = args
             .appends
             .unwrap_or(job.variables.get("SLURM_OPEN_MODE").is_some_and(|mode| mode.starts_with('a')));
-        let used: Vec<_> = job.hosts.iter().zip(ranks).filter(|(_, ranks)| !ranks.is_empty()).collect();
-        let common = variables(args, job, number, &used);
+        let share =
+            |(part, ranks): (&Part, Vec<u32>)| HostRanks { name: job.hosts[part.host].0.clone(), ranks };
+        let used: Vec<HostRanks> =
+            admitted.parts.iter().zip(shape.ranks(&admitted.parts)).map(share).collect();
+        let mut common = variables(args, job, number, &used);
+        let (x11_hosts, screen) = x11(args)?.unzip();
+        common.extend(x11_hosts.clone().map(|hosts| (X11.to_owned(), hosts)));
+        let mpi = Plan {
+            name: format!("brickyard.{}.{number}", job.key),
+            job: job.id,
+            step: number,
+            protocols: protocols(
+                args,
+                job,
+                shape.need.tasks,
+                used.iter().all(|host| job.is_here(&host.name)),
+            )?,
+            hosts: used,
+            own: 0,
+        };
         // Only a name with `%u` needs the user database, which may be slow.
         let has_files = args.files.iter().any(Option::is_some);
         let user = if has_files { files::users::me()?.name } else { String::new() };
         let (umask, mut parts, mut tasks) = (crate::slurm::submit::umask(), Vec::new(), BTreeMap::new());
-        for (node, ((host, cpus), ranks)) in used.into_iter().enumerate() {
+        for (node, (own, HostRanks { name: host, ranks })) in
+            admitted.parts.iter().zip(&mpi.hosts).enumerate()
+        {
+            let placement = Placement {
+                slots: shape.hosts[own.host].cpus,
+                cpus: shape.is_exact.then(|| own.cpus.clone()),
+                gpus: (shape.need.gpus != Gpus::All).then(|| own.gpus.clone()),
+                binding: shape.binding.clone(),
+            };
             let mut part = ha::stream::Step {
                 variables: common.clone(),
                 umask,
                 appends,
-                gpus_per_task: args.gpus_per_task,
+                gpus_per_task: match shape.binding.gpus {
+                    GpuBind::PerTask(count) if args.resources.counts_gpus_per_task() => Some(count),
+                    _ => None,
+                },
                 tasks: Vec::new(),
+                placement: Some(host::encode(&placement)),
+                memory_bytes: shape.memory_limit(own),
+                reports_usage: true,
+                mpi: Some(Box::new(Plan { own: node, ..mpi.clone() })),
+                forwards_x11: x11_hosts.as_deref().is_some_and(|hosts| match hosts {
+                    "all" => true,
+                    "last" => node + 1 == mpi.hosts.len(),
+                    _ => node == 0,
+                }),
             };
             part.variables.extend(named([
                 ("SLURMD_NODENAME", host.clone()),
                 ("SLURM_NODEID", node.to_string()),
-                ("SLURM_CPUS_ON_NODE", cpus.to_string()),
+                ("SLURM_CPUS_ON_NODE", shape.cpu_count(own).to_string()),
                 ("SLURM_GTIDS", Vec::from_iter(ranks.iter().map(u32::to_string)).join(",")),
             ]));
-            for (place, rank) in ranks.into_iter().enumerate() {
+            for (place, rank) in ranks.iter().copied().enumerate() {
                 let (step, name) = (Some(number), &job.name);
                 let names = FileNames {
                     job: job.key.job,
+                    id: job.id,
                     task: job.task,
                     name,
                     user: &user,
@@ -150,12 +233,20 @@ impl Step {
                     files: routes
                         .clone()
                         .map(|route| if let Route::OnHost(path) = route { Some(path) } else { None }),
+                    ..Task::default()
                 });
                 tasks.insert(rank, (node, routes));
             }
             parts.push((host.clone(), Start { step: Some(part), ..start.clone() }));
         }
-        Ok(Step { number, parts, tasks: tasks.into_values().collect(), appends })
+        let limits_memory = shape.need.memory != Memory::Shared;
+        let needs_new_server = limits_memory
+            || screen.is_some()
+            || args.mpi.is_some_and(|mpi| mpi != Protocols::None)
+            || args.resources.gpus.is_some()
+            || shape.binding.cpu_option.is_some();
+        let tasks = tasks.into_values().collect();
+        Ok(Step { number, parts, tasks, appends, mpi, screen, limits_memory, needs_new_server })
     }
 
     pub fn hosts(&self) -> impl Iterator<Item = &str> {
@@ -163,19 +254,17 @@ impl Step {
     }
 }
 
-/// A host with its CPUs, and the ranks on it.
-type Share<'a> = (&'a (String, u32), Vec<u32>);
-
 /// The variables that all tasks have alike. They include some of the job's, because Snakemake removes those.
-fn variables(args: &Args, job: &Job, number: u32, used: &[Share<'_>]) -> BTreeMap<String, String> {
-    let each: Vec<usize> = used.iter().map(|(_, ranks)| ranks.len()).collect();
+fn variables(args: &Args, job: &Job, number: u32, used: &[HostRanks]) -> BTreeMap<String, String> {
+    let number = if args.is_interactive { INTERACTIVE_STEP } else { number };
+    let each: Vec<usize> = used.iter().map(|host| host.ranks.len()).collect();
     let (tasks, nodes) = (each.iter().sum::<usize>().to_string(), used.len().to_string());
     let mut all = named([
         ("SLURM_JOB_NODELIST", host_list::compress(job.hosts.iter().map(|(host, _)| host.as_str()))),
         ("SLURM_JOB_NUM_NODES", job.hosts.len().to_string()),
         ("SLURM_STEP_ID", number.to_string()),
         ("SLURM_STEPID", number.to_string()),
-        ("SLURM_STEP_NODELIST", host_list::compress(used.iter().map(|((host, _), _)| host.as_str()))),
+        ("SLURM_STEP_NODELIST", host_list::compress(used.iter().map(|host| host.name.as_str()))),
         ("SLURM_STEP_NUM_NODES", nodes.clone()),
         ("SLURM_STEP_NUM_TASKS", tasks.clone()),
         ("SLURM_STEP_TASKS_PER_NODE", counts(&each)),
@@ -202,8 +291,10 @@ mod tests {
 
     /// Step 3 with the ranks 0 and 1 on the first host, and 2 on the third.
     fn step(options: &str) -> Step {
-        let args = read(&format!("-D /d {options} true")).unwrap();
-        Step::new(&args, &job(&[2, 2, 2], &[]), 3, vec![vec![0, 1], vec![], vec![2]]).unwrap()
+        let args = read(&format!("-D /d -n3 -x n2 {options} true")).unwrap();
+        let job = job(&[2, 2, 2], &[]);
+        let shape = Shape::new(&args, &job).unwrap();
+        Step::new(&args, &job, &shape, &Admitted { number: 3, parts: shape.when_idle.clone() }).unwrap()
     }
 
     #[test]
