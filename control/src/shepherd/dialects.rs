@@ -1,8 +1,11 @@
 //! The variables that scripts for Slurm and PBS expect.
 
+use plan::steps::binding::JobGpu;
+use queue::grant::GrantedGpu;
+use queue::steps::host::{self, HOST_SHARE, HostShare, SHARES, Shares, VISIBLE_GPUS};
 use queue::submission::{Dialect, Pbs, Slurm};
 
-use super::scratch;
+use super::{gpus, scratch};
 use crate::spool::Work;
 
 type Variables = Vec<(&'static str, String)>;
@@ -31,8 +34,53 @@ pub(super) fn without_launchers() -> Variables {
 pub(super) fn for_srun(work: &Work, slurm: &Slurm) -> Variables {
     let steps = (queue::variables::STEPS, scratch::path(work).join(".steps").to_string_lossy().into_owned());
     let append = slurm.append.then(|| ("SLURM_OPEN_MODE", "a".to_owned()));
-    let cyclic = slurm.is_cyclic.then(|| ("SLURM_DISTRIBUTION", "cyclic".to_owned()));
-    [steps].into_iter().chain(append).chain(cyclic).collect()
+    let overcommit = overcommits(work).then(|| ("SLURM_OVERCOMMIT", "1".to_owned()));
+    let written = work.spec.slurm.as_ref().and_then(|job| job.options.get("distribution"));
+    let order =
+        written.filter(|order| order.contains(':')).cloned().or(slurm.is_cyclic.then(|| "cyclic".into()));
+    [steps]
+        .into_iter()
+        .chain(append)
+        .chain(overcommit)
+        .chain(order.map(|order| ("SLURM_DISTRIBUTION", order)))
+        .chain(shares(work))
+        .collect()
+}
+
+/// What the job has on all its hosts, and on this one. The grant of an older master does not say.
+fn shares(work: &Work) -> Variables {
+    let grant = &work.grant;
+    if grant.memory_on_hosts.is_empty() {
+        return Vec::new();
+    }
+    let request = &work.spec.request;
+    let all = Shares {
+        run: Some(work.key),
+        task_number: grant.task_number,
+        // An exclusive job also gets the GPUs of other types.
+        gpu_kind: request
+            .gpus
+            .as_ref()
+            .and_then(|gpus| gpus.kind.clone())
+            .filter(|_| !request.is_exclusive()),
+        gpus: grant.gpus_on_hosts.clone(),
+        memory_bytes: grant.memory_on_hosts.clone(),
+    };
+    let names =
+        gpus::variables(grant).into_iter().find(|(name, _)| *name == VISIBLE_GPUS).unwrap_or_default().1;
+    let describe = |(name, granted): (&str, &GrantedGpu)| JobGpu {
+        name: name.to_owned(),
+        number: granted.number,
+        node: granted.gpu.node,
+    };
+    let own_gpus = names.split_terminator(',').zip(&grant.gpus).map(describe).collect();
+    let mut cpus = grant.topology.cpus();
+    cpus.retain(|cpu| grant.cpus.contains(&cpu.id));
+    vec![(SHARES, host::encode(&all)), (HOST_SHARE, host::encode(&HostShare::new(cpus, own_gpus)))]
+}
+
+fn overcommits(work: &Work) -> bool {
+    work.spec.slurm.as_ref().is_some_and(|job| job.options.contains_key("overcommit"))
 }
 
 fn own_slots(work: &Work) -> u32 {
@@ -46,6 +94,11 @@ pub(super) fn ranks(work: &Work) -> Vec<(String, u32)> {
         Some(Dialect::Slurm(slurm)) => {
             hosts.iter_mut().for_each(|(_, slots)| *slots /= slurm.cpus_per_task.unwrap_or(1).max(1));
             let room: u32 = hosts.iter().map(|(_, ranks)| ranks).sum();
+            let count = hosts.len() as u32;
+            let extra = if overcommits(work) { slurm.tasks.unwrap_or(room).saturating_sub(room) } else { 0 };
+            for ((_, ranks), place) in hosts.iter_mut().zip(0..) {
+                *ranks += extra / count + u32::from(place < extra % count);
+            }
             for _ in slurm.tasks.unwrap_or(room)..room {
                 hosts.iter_mut().map(|(_, ranks)| ranks).max().into_iter().for_each(|most| *most -= 1);
             }

@@ -8,20 +8,29 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use files::Result;
 use files::layout::Layout;
-use files::watch::{Changes, Interest, POLL, Watch};
-use files::{Result, Stop};
+use files::watch::{Changes, POLL};
 use ha::stream::relay::Relay;
-use ha::stream::{Sender, Start, Stream};
+use ha::stream::{CGROUPS_VARIABLE, Sender, Start, Stream};
 use nix::sys::signal::{SigSet, Signal};
 use queue::paths::QueuePaths;
+use queue::steps::host;
 use queue::streams;
 
+use super::dir_watch::DirWatch;
 use super::environment::{self, JobPaths};
 use crate::spool::Work;
 
 /// How long a job waits for its stream. `qrsh` makes that once it knows the job's number.
 const STREAM_WITHIN: Duration = Duration::from_secs(30);
+
+/// Makes a write to a closed pipe, or beyond the limit of a file's size, an error and not the end of this process and so of
+/// the job. Call it before the first thread starts. The commands of the job get these signals as usual.
+pub(super) fn survive_failed_writes() {
+    // Changing the mask cannot fail.
+    let _ = SigSet::from_iter([Signal::SIGPIPE, Signal::SIGXFSZ]).thread_block();
+}
 
 /// Finds the stream of an interactive job.
 pub(super) fn accept(work: &Work, token: &str) -> Result<(Stream, Sender)> {
@@ -44,6 +53,7 @@ pub(super) fn is_allocation(work: &Work) -> bool {
 
 /// Serves the stream of an interactive job, and returns the job's exit status.
 pub(super) fn serve(work: &Work, places: &JobPaths, (stream, sender): (Stream, Sender)) -> Result<i32> {
+    survive_failed_writes();
     let relay = Relay::open(stream, sender)?;
     if is_allocation(work) {
         let status = relay.hold(environment::build(work, places, BTreeMap::new()))?;
@@ -74,8 +84,11 @@ fn serve_task(work: &Work, places: &JobPaths, (stream, sender): (Stream, Sender)
         let command = command(work, places, &relay.start);
         return relay.run_command(command).map(drop);
     }
+    // These describe the client's host.
+    relay.start.environment.retain(|name, _| name != CGROUPS_VARIABLE && name != host::HOST_SHARE);
     // A variable that the client has removed stays away.
     relay.start.environment = environment::build(work, places, std::mem::take(&mut relay.start.environment));
+    host::bind(&mut relay.start);
     relay.run_tasks()
 }
 
@@ -114,27 +127,33 @@ fn command(work: &Work, places: &JobPaths, start: &Start) -> Command {
 pub(super) fn serve_tasks(work: &Work, places: &JobPaths) -> ! {
     let (layout, prefix) =
         (Layout::new(Path::new(&work.root)), streams::prefix_for_tasks(work.key, &work.host));
+    survive_failed_writes();
     // All other threads inherit the mask. Changing it cannot fail.
     let term = SigSet::from(Signal::SIGTERM);
     let _ = term.thread_block();
-    let mut watch = Watch::new(Stop::new());
-    watch.add(&layout.streams(), (), Interest::Arrivals);
+    let mut watch = DirWatch::shared(&layout.streams());
     let (mut changes, mut seen) = (Changes::everything(), BTreeSet::new());
     std::thread::scope(|scope| {
         let mut servers = Vec::new();
         loop {
             // The mount may be away for a moment. The next scan finds what was missed.
             for name in changes.names_in(&(), &layout.streams()).unwrap_or_default() {
-                if name.starts_with(&prefix) && seen.insert(name.clone()) {
+                if name.starts_with(&prefix) && !seen.contains(&name) {
                     let layout = &layout;
-                    servers.push(scope.spawn(move || {
+                    let own = name.clone();
+                    let serve = move || {
                         // The client sees a failure as the end of its stream.
-                        if let Err(error) = Stream::accept(&layout.streams(), &name)
+                        if let Err(error) = Stream::accept(&layout.streams(), &own)
                             .and_then(|ends| serve_task(work, places, ends))
                         {
-                            tracing::debug!(%error, name, "the task has failed");
+                            tracing::debug!(%error, name = own, "the task has failed");
                         }
-                    }));
+                    };
+                    // A job at its limit of processes can start no thread. The next scan tries again.
+                    if let Ok(server) = std::thread::Builder::new().spawn_scoped(scope, serve) {
+                        servers.push(server);
+                        seen.insert(name);
+                    }
                 }
             }
             servers.retain(|server| !server.is_finished());

@@ -1,14 +1,18 @@
-//! Signals the processes that `srun` has started. They are known by `SLURM_STEP_ID`, or by an ancestor that has it.
+//! Signals the processes that `srun` has started, and ends those that it has left. They are known by `SLURM_STEP_ID`, or by an ancestor that has it.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::mpsc;
 use std::time::Duration;
 
 use ha::descendants;
+use ha::stream::tasks::cgroup;
 use rustix::process::{Pid, Signal};
 
 /// How long the shepherd waits. Reading the environment of a process can hang, and the job's limits must still hold.
 const WAIT_MAX: Duration = Duration::from_secs(2);
+/// The most cgroups that are removed at once. Each takes a descriptor.
+const ABANDONED_MAX: usize = 64;
 
 /// The step in a process's environment.
 fn step_of(pid: Pid) -> Option<u32> {
@@ -53,5 +57,16 @@ pub(super) fn signal(step: Option<u32>, number: i32, spared: Option<Pid>) {
         }
         Ok(_) => {}
         Err(error) => eprintln!("shepherd: no signal to the job's steps: {error}"),
+    }
+}
+
+/// Kills and removes the cgroups of the steps whose runner was killed. `parents` are the job's directories for steps.
+pub(super) fn remove_abandoned(parents: &[PathBuf]) {
+    let abandoned: Vec<_> = cgroup::abandoned(parents).take(ABANDONED_MAX).collect();
+    // Dropping one waits for its processes. It stays locked until then, so the next call passes over it.
+    if !abandoned.is_empty()
+        && let Err(error) = std::thread::Builder::new().spawn(move || drop(abandoned))
+    {
+        eprintln!("shepherd: no thread to remove the cgroups of killed steps: {error}");
     }
 }

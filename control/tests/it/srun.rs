@@ -22,7 +22,7 @@ pub const TESTS: &[(&str, fn())] = &[
     ),
 ];
 
-fn two_hosts() -> Cluster {
+pub fn two_hosts() -> Cluster {
     let mut c = Cluster::stock(2);
     c.start_host("node2", 2);
     c.script("await", "#!/bin/sh\nfor file; do until [ -e $file ]; do sleep 0.05; done; done\n");
@@ -32,7 +32,7 @@ fn two_hosts() -> Cluster {
 
 /// Runs a script that has Slurm's commands, and `await FILE...`. Returns both of its outputs.
 #[track_caller]
-fn run(c: &Cluster, script: &str) -> String {
+pub fn run(c: &Cluster, script: &str) -> String {
     let commands = c.root().join("bin/slurm");
     c.ok(&format!(
         "exec 2>&1; set +e; export PATH={}:$PATH:$PWD BRICKYARD_PROGRAM=$0\n{script}",
@@ -42,7 +42,7 @@ fn run(c: &Cluster, script: &str) -> String {
 
 /// The output of a batch job.
 #[track_caller]
-fn job(c: &Cluster, options: &str, script: &str) -> String {
+pub fn job(c: &Cluster, options: &str, script: &str) -> String {
     c.script("job.sh", &format!("#!/bin/bash\n{script}\n"));
     run(c, &format!("sbatch -Q -W -o out {options} job.sh; cat out"))
 }
@@ -145,10 +145,10 @@ fn variables_stand_for_options() {
         srun sh -c 'touch first; await second' & await first
         SLURM_OVERLAP=1 srun -I echo beside; touch second; wait
         SLURM_KILL_BAD_EXIT=1 srun -n2 -c1 sh -c '[ $SLURM_PROCID = 1 ] || exec sleep 30; exit 1' 2>/dev/null; echo $?
-        SLURM_MPI_TYPE=pmix srun true
+        SLURM_MPI_TYPE=cray_shasta srun true 2>&1 | cut -d: -f1,2
         LATIN=$'\xe9' srun true"#;
     let expected = "1\n2\n0: on\noff\nbeside\n143\n\
-                    warning: SLURM_MPI_TYPE=pmix has no effect: start an MPI program with mpirun\n\
+                    warning: SLURM_MPI_TYPE has no effect\n\
                     warning: the variable \"LATIN\" isn't UTF-8 text, and is not exported\n";
     assert_eq!(job(&c, "-c2", script), expected);
 }
