@@ -197,16 +197,6 @@ pub fn find_tasks(
     Ok(found)
 }
 
-/// The same for one number, at any time.
-pub fn find_task(
-    layout: &Layout,
-    queue: &Queue,
-    recent: &[String],
-    number: u64,
-) -> Result<Option<(JobId, TaskId)>> {
-    Ok(find_tasks(layout, queue, recent, [number].into(), 0)?.remove(&number))
-}
-
 /// All entries of some jobs, the oldest first.
 pub fn entries_of(layout: &Layout, jobs: &BTreeSet<JobId>) -> Result<Vec<Entry>> {
     let recent: Vec<String> =
@@ -306,9 +296,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::new(dir.path());
         let task = Some((job, TaskId(5)));
-        assert_eq!(find_task(&layout, &bench.queue, &[], number).unwrap(), task);
+        let find = |queue: &Queue, number: u64| {
+            find_tasks(&layout, queue, &[], [number].into(), 0).unwrap().remove(&number)
+        };
+        assert_eq!(find(&bench.queue, number), task);
         std::fs::write(layout.accounting(), ended + &line(8, 9)).unwrap();
-        let found = |number| find_task(&layout, &Queue::default(), &[], number).unwrap();
+        let found = |number| find(&Queue::default(), number);
         assert_eq!([found(number), found(number + 2), found(7)], [task, None, None]);
     }
 

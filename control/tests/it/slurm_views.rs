@@ -115,7 +115,7 @@ fn a_drained_node_takes_no_job() {
     );
     assert!(run(&c, "scontrol -o show node node1").contains(" State=MIXED+DRAIN "));
     c.script("go", "");
-    wait_for(&c, "squeue -ho %i:%r", "2:Resources\n");
+    wait_for(&c, "squeue -ho %i:%r", "2:ReqNodeNotAvail\n");
     run(&c, "scontrol update NodeName=node2 State=RESUME");
     wait_for(&c, "sacct -nXP -j 2 -o State,NodeList", "COMPLETED|node2\n");
     assert_eq!(run(&c, "sinfo -hRo %N:%E"), "node1:bad fan\n");

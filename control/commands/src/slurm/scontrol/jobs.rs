@@ -94,7 +94,7 @@ fn job_record(row: &JobRow<'_>, details: Details) -> Record {
         format!(
             "JobState={} Reason={} Dependency={}",
             row.stage.name(),
-            row.reason,
+            row.reason.replace(' ', "_"),
             or_null(&row.dependencies())
         ),
         format!(

@@ -36,7 +36,7 @@ fn by_task(row: &JobRow<'_>, text: String) -> Cell {
 fn hosts_or_reason(row: &JobRow<'_>) -> Cell {
     match row.stage {
         Stage::Pending | Stage::Ended(State::Failed | State::Timeout | State::OutOfMemory) => {
-            Cell::text(format!("({})", row.reason))
+            Cell::typed(format!("({})", row.reason))
         }
         _ => Cell::text(row.node_list()),
     }
@@ -77,7 +77,7 @@ pub(super) fn all<'a>() -> Vec<Field<JobRow<'a>>> {
         field(NO_LETTER, "Cluster", "CLUSTER", |row| Cell::text(row.listing.view.settings.cluster_name())),
         field('t', "StateCompact", "ST", |row| Cell::text(row.stage.code())),
         field('T', "State", "STATE", |row| Cell::text(row.stage.name())),
-        field('r', "Reason", "REASON", |row| Cell::text(row.reason)),
+        field('r', "Reason", "REASON", |row| Cell::typed(row.reason)),
         field('R', "ReasonList", "NODELIST(REASON)", hosts_or_reason),
         field(NO_LETTER, "system_comment", "SYSTEM_COMMENT", |row| given(row.remark())),
         field('E', "Dependency", "DEPENDENCY", |row| Cell::text(or_null(&row.dependencies()))),

@@ -3,7 +3,8 @@
 //!
 //! 1. Each task has exactly one row. The queue wins over the accounting, which is read later and may be ahead of it
 //!    (`each_task_has_one_row`).
-//! 2. A reason is one word (`a_waiting_task_has_slurms_reason`).
+//! 2. A reason has Slurm's words. Some have blanks, so a column guards it as it does a user's text
+//!    (`a_waiting_task_has_slurms_reason`).
 
 mod ends;
 mod resources;
