@@ -1,5 +1,8 @@
 //! `qsub`: submits a batch job.
 
+#[cfg(test)]
+mod audit;
+
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{Read, Write};

@@ -18,8 +18,6 @@ pub(crate) mod text;
 pub(crate) mod values;
 
 #[cfg(test)]
-mod audit;
-#[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;

@@ -5,8 +5,8 @@ use plan::config::settings::Settings;
 use plan::config::testing;
 use queue::submission::Spec;
 
-use super::getopt::{self, Takes};
-use super::{Options, Tool, directives, parse, slurm, text};
+use crate::options::getopt::{self, Takes};
+use crate::options::{Options, Tool, directives, ineffective, parse, slurm, text};
 use crate::request;
 
 /// Samples for the Slurm options that do not take the value 2, or need others. The option under test is in brackets.
@@ -165,7 +165,7 @@ fn every_option_has_an_effect_a_warning_or_a_refusal() {
     }
 
     let of_grid_engine = samples(GRID_ENGINE);
-    assert_complete(&of_grid_engine, include_str!("grid_engine.rs"));
+    assert_complete(&of_grid_engine, include_str!("../options/grid_engine.rs"));
     for sample in &of_grid_engine {
         let with_tool = |tool| audit.check(sample, |line| Ok(parse(tool, text::split(line)?)?.0));
         assert!([Tool::Submit, Tool::Remote, Tool::Alter].map(with_tool).contains(&true), "{}", sample.with);
@@ -173,7 +173,7 @@ fn every_option_has_an_effect_a_warning_or_a_refusal() {
     }
 
     let of_pbs = samples(PBS);
-    assert_complete(&of_pbs, include_str!("pbs.rs"));
+    assert_complete(&of_pbs, include_str!("../options/pbs.rs"));
     for sample in &of_pbs {
         assert!(audit.check(sample, |line| script(&format!("#PBS -N base {line}"))), "{}", sample.with);
     }
@@ -208,7 +208,7 @@ fn an_option_that_others_make_void_gives_a_warning() {
         ["-inherit -nostdin -V -verbose", "-inherit -l h_rt=1", "-j y -terse"].map(of_qrsh),
         [0, 1, 2]
     );
-    let in_job = |line: &str| super::ineffective::in_batch_job(&of_qsub(line), &of_qsub(line)).len();
+    let in_job = |line: &str| ineffective::in_batch_job(&of_qsub(line), &of_qsub(line)).len();
     assert_eq!(["-b y -shell n", "-shell n", "-b y -shell n -S /bin/sh -C x"].map(in_job), [0, 1, 2]);
     for line in ["--mem=0", "--exclusive=user", "--gres=gpu:1 --gpus-per-node=2", "--hint=memory_bound -B 1"]
     {
