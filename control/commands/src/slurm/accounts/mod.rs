@@ -1,28 +1,51 @@
-//! `sacctmgr show` and `sshare`: the projects that a user may name as an account.
+//! `sacctmgr` and `sshare`: QOS, users, and projects as Slurm's accounts.
 //!
-//! Snakemake fails without both commands if a workflow names an account. They change nothing. The rows `accounts-*` of the
-//! comparison with Slurm test them.
+//! A change edits `users.toml` as `qconf` does. Snakemake fails without both commands if a workflow names an account. The
+//! rows `accounts-*` of the comparison with Slurm test the listings.
+
+mod associations;
+pub(super) mod entries;
+pub(super) mod fields;
+pub(super) mod qos;
+mod show;
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests;
+mod words;
 
 use std::ffi::OsString;
 use std::io::Write;
 use std::process::ExitCode;
 
-use files::users;
-use plan::config::settings::{InForce, Member};
-use plan::slurm::{CLUSTER, QOS};
+use files::layout::Layout;
+use plan::config::users;
+use queue::editor::document::Files;
 
-use super::listing::table::{Cell, fit, width};
-use super::listing::{Arguments, entries, passes};
+use super::listing::Arguments;
 use crate::options::getopt::{Known, Takes};
-use crate::places::groups_of;
-use crate::{Failure, Output, find};
+use crate::{Failure, find, view, warn};
+use words::{Entity, Request, Verb};
 
 const SACCTMGR_HELP: &str = "\
-usage: sacctmgr [options] show user|association [USER,...] [user=USER,...] [account=NAME,...] [format=FIELD,...]
+usage: sacctmgr [options] COMMAND
 
-Shows the accounts that some users may name, by default yours. An account is a project: qconf changes those.
-The fields are Cluster, Account, User, Partition, QOS and Share. FIELD%WIDTH sets a width.
+Shows and changes QOS, users and accounts. An account is a project. Changing takes root, and applies at once.
 
+  show qos|user|account|association|cluster [NAME,...] [withassoc] [user=...] [account=...] [format=FIELD[%WIDTH],...]
+  add qos|account NAME,... [KEY=VALUE...]
+  add user NAME,... account=NAME,... [KEY=VALUE...]
+  modify qos|user|account|cluster [where] NAME,... set KEY=VALUE...
+  delete qos NAME,...
+
+  Keys of a QOS:      Priority, Preempt, GraceTime, MaxWall, MaxTRES, MaxTRESPerUser, MaxTRESPerAccount, GrpTRES,
+                      MaxJobsPerUser, MaxJobsPerAccount, GrpJobs, MaxSubmitJobsPerUser, Flags=DenyOnLimit, Description
+  Keys of a user:     QOS, DefaultQOS, Fairshare, DefaultAccount, MaxJobs, MaxSubmitJobs, AdminLevel
+  Keys of an account: QOS, DefaultQOS, Fairshare
+  Key of the cluster: DefaultQOS
+  TRES are cpu, mem, node and gres/gpu. The value -1 removes a limit. QOS and Preempt take += and -= too.
+
+  -i, --immediate    change without asking
+  -Q, --quiet        do not list the changes
   -n, --noheader     no header
   -P, --parsable2    separate the columns by |; -p, --parsable adds one at the end
   --help             this text
@@ -40,11 +63,13 @@ Shows the accounts that some users may name, by default yours. qstat -ext shows 
   --help                     this text
 ";
 
-const SACCTMGR_OPTIONS: [Known; 4] = [
+const SACCTMGR_OPTIONS: [Known; 6] = [
     ("associations", Some('s'), Takes::Nothing),
+    ("immediate", Some('i'), Takes::Nothing),
     ("noheader", Some('n'), Takes::Nothing),
     ("parsable", Some('p'), Takes::Nothing),
     ("parsable2", Some('P'), Takes::Nothing),
+    ("quiet", Some('Q'), Takes::Nothing),
 ];
 const SSHARE_OPTIONS: [Known; 8] = [
     ("accounts", Some('A'), Takes::Value),
@@ -57,40 +82,28 @@ const SSHARE_OPTIONS: [Known; 8] = [
     ("Users", Some('U'), Takes::Nothing),
 ];
 
-/// A user with a project that admits the user.
-struct Association<'a> {
-    user: &'a str,
-    account: &'a str,
-    shares: u32,
+/// What a change has to say.
+#[derive(Debug, Default)]
+struct Outcome {
+    is_changed: bool,
+    lines: Vec<String>,
+    warnings: Vec<String>,
 }
 
-/// A column's title, its default width, and its value.
-type Field = (&'static str, usize, fn(&Association<'_>) -> String);
-
-const FIELDS: [Field; 7] = [
-    ("Cluster", 10, |_| CLUSTER.to_owned()),
-    ("Account", 10, |row| row.account.to_owned()),
-    ("User", 10, |row| row.user.to_owned()),
-    ("Partition", 10, |_| String::new()),
-    ("QOS", 20, |_| QOS.to_owned()),
-    ("Share", 9, |row| row.shares.to_string()),
-    ("RawShares", 10, |row| row.shares.to_string()),
-];
-
-/// What a command line asks for.
-#[derive(Default)]
-struct Query<'a> {
-    users: Vec<&'a str>,
-    accounts: Vec<&'a str>,
-    clusters: Vec<&'a str>,
-    format: Vec<&'a str>,
+impl Outcome {
+    /// A heading, and the changed objects below it. Without objects, it has only the words for `nothing`.
+    fn of(heading: &str, objects: &[String], nothing: &str) -> Outcome {
+        let mut lines = vec![format!(" {}", if objects.is_empty() { nothing } else { heading })];
+        lines.extend(objects.iter().map(|object| format!("  {object}")));
+        Outcome { is_changed: !objects.is_empty(), lines, warnings: Vec::new() }
+    }
 }
 
 /// Runs `sacctmgr` with the arguments behind its name.
 pub(super) fn sacctmgr(args: Vec<OsString>) -> ExitCode {
     super::run("sacctmgr", args, SACCTMGR_HELP, |args, out| {
         let asked = Arguments::parse(&SACCTMGR_OPTIONS, &[], args)?;
-        show(&asked, query_of(&asked.words)?, "Cluster,Account,User,Partition,Share,QOS", out)
+        answer(&find::layout()?, &asked, out)
     })
 }
 
@@ -102,94 +115,76 @@ pub(super) fn sshare(args: Vec<OsString>) -> ExitCode {
             return Err(Failure::new(format!("Unknown arguments: {}", asked.words.join(" "))));
         }
         asked.check_clusters()?;
-        let [users, accounts, format] = ["users", "accounts", "format"].map(|option| asked.list(&[option]));
-        show(&asked, Query { users, accounts, format, clusters: Vec::new() }, "Account,User,RawShares", out)
+        show::shares(&view::settings(&find::layout()?)?, &asked, out)
     })
 }
 
-/// Whether a word is the beginning of a keyword, in any case.
-fn abbreviates(word: &str, keyword: &str) -> bool {
-    !word.is_empty() && keyword.get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word))
+fn answer(layout: &Layout, asked: &Arguments, out: &mut dyn Write) -> Result<(), Failure> {
+    let mut request = Request::parse(&asked.words)?;
+    request.with_associations |= asked.has("associations");
+    if request.verb == Verb::Show {
+        let me = files::users::me()?;
+        let sees_all = me.uid == 0 || me.uid == layout.administrator()?;
+        return show::show(&view::settings(layout)?, asked, &request, sees_all, out);
+    }
+    let (mut files, outcome) = prepare(layout, &request)?;
+    outcome.warnings.iter().for_each(|text| warn(text));
+    if outcome.is_changed && !asked.has("immediate") {
+        // Other changes must not wait for the answer.
+        drop(files);
+        outcome.lines.iter().try_for_each(|line| writeln!(out, "{line}"))?;
+        if !is_confirmed(out)? {
+            return Ok(writeln!(out, " Changes Discarded")?);
+        }
+        (files, _) = prepare(layout, &request)?;
+        return Ok(files.commit()?);
+    }
+    if outcome.is_changed {
+        files.commit()?;
+    }
+    let mut lines = outcome.lines.iter().filter(|_| !asked.has("quiet"));
+    lines.try_for_each(|line| writeln!(out, "{line}"))?;
+    if outcome.is_changed { Ok(()) } else { Err(Failure::silent(1)) }
 }
 
-/// Reads the words of `sacctmgr`.
-fn query_of(words: &[String]) -> Result<Query<'_>, Failure> {
-    let is_any = |word: &str, keywords: &[&str]| keywords.iter().any(|keyword| abbreviates(word, keyword));
-    let conditions = match words {
-        [verb, entity, rest @ ..]
-            if is_any(verb, &["show", "list"]) && is_any(entity, &["users", "associations"]) =>
-        {
-            rest
-        }
-        _ => {
-            let given = words.iter().take(2).map(String::as_str).collect::<Vec<_>>().join(" ");
-            return Err(Failure::new(format!(
-                "{given:?} cannot be honoured: there are only `show user` and `show association`, and qconf changes projects"
-            )));
-        }
-    };
-    let mut query = Query::default();
-    for word in conditions {
-        let (list, values) = match word.split_once('=') {
-            None if ["where", "withassoc"].iter().any(|known| word.eq_ignore_ascii_case(known)) => continue,
-            None => (&mut query.users, word.as_str()),
-            Some((key, values)) if is_any(key, &["users", "names"]) => (&mut query.users, values),
-            Some((key, values)) if abbreviates(key, "accounts") => (&mut query.accounts, values),
-            Some((key, values)) if abbreviates(key, "clusters") => (&mut query.clusters, values),
-            Some((key, values)) if abbreviates(key, "format") => (&mut query.format, values),
-            Some(_) => return Err(Failure::new(format!("Unknown condition: {word}"))),
-        };
-        list.extend(entries(values));
+/// Makes a change in the locked file, and checks it.
+fn prepare(layout: &Layout, request: &Request) -> Result<(Files, Outcome), Failure> {
+    let mut files = Files::lock(layout, users::FILE)?;
+    let settings = files.check()?;
+    if let Some(other) = request.clusters.iter().find(|name| *name != settings.cluster_name()) {
+        return Err(Failure::new(format!("This cluster '{other}' doesn't exist.")));
     }
-    Ok(query)
+    let outcome = match (request.verb, request.entity) {
+        (Verb::Add, Entity::Qos) => qos::add(&mut files, &settings, request),
+        (Verb::Modify, Entity::Qos) => qos::modify(&mut files, &settings, request),
+        (Verb::Delete, Entity::Qos) => qos::delete(&mut files, &settings, request),
+        (Verb::Add, Entity::Account) => associations::add_accounts(&mut files, &settings, request),
+        (Verb::Add, Entity::User) => associations::add_users(&mut files, &settings, request),
+        (Verb::Modify, Entity::Account) => associations::modify_accounts(&mut files, &settings, request),
+        (Verb::Modify, Entity::User) => associations::modify_users(&mut files, &settings, request),
+        (Verb::Modify, Entity::Cluster) => {
+            files = files.turn_to(plan::config::policy::FILE)?;
+            associations::modify_cluster(&mut files, &settings, request)
+        }
+        _ => Err("this change cannot be honoured (sacctmgr --help lists the commands); \
+                  `qconf -du`, `-duser` and `-dprj` remove members, users and accounts"
+            .to_owned()),
+    };
+    let outcome = outcome.map_err(Failure::new)?;
+    let invalid =
+        |error| Failure::new(format!("nothing is changed, because the result would be invalid: {error}"));
+    files.check().map_err(invalid)?;
+    Ok((files, outcome))
 }
 
-/// Reads `NAME[%[-]WIDTH]`. The second value says whether the column is justified to the right.
-fn column(entry: &str) -> Result<(Field, bool), Failure> {
-    let (name, size) = entry.split_once('%').unwrap_or((entry, ""));
-    let found = FIELDS.into_iter().find(|(title, ..)| abbreviates(name, title));
-    let (title, default, value) = found.ok_or_else(|| Failure::new(format!("Unknown field '{name}'")))?;
-    let given = width(size.strip_prefix('-').unwrap_or(size))?;
-    Ok(((title, if given == 0 { default } else { given }, value), !size.starts_with('-')))
-}
-
-fn show(asked: &Arguments, query: Query<'_>, default_format: &str, out: &mut Output) -> Result<(), Failure> {
-    let format = if query.format.is_empty() { entries(default_format).collect() } else { query.format };
-    let columns = format.into_iter().map(column).collect::<Result<Vec<_>, _>>()?;
-    let parsable = asked.last_of(&["parsable", "parsable2"]).map(|(option, _)| option);
-    let mut write = |text_of: &dyn Fn(&Field) -> String| {
-        let mut line = String::new();
-        for (field, is_right) in &columns {
-            let text = Cell::typed(text_of(field)).guarded(|char| char == '|');
-            fit(&mut line, &text, if parsable.is_some() { 0 } else { field.1 }, *is_right);
-            line.push(if parsable.is_some() { '|' } else { ' ' });
-        }
-        if parsable == Some("parsable2") {
-            line.pop();
-        }
-        writeln!(out, "{line}")
-    };
-    let settings = InForce::load(&find::layout()?)?.settings;
-    let names = if query.users.is_empty() {
-        vec![users::me()?.name]
-    } else {
-        query.users.into_iter().map(str::to_owned).collect()
-    };
-    if !asked.has("noheader") {
-        write(&|field| field.0.to_owned())?;
-        if parsable.is_none() {
-            write(&|field| "-".repeat(field.1))?;
-        }
-    }
-    for user in names.iter().filter(|_| passes(&query.clusters, CLUSTER)) {
-        let Some(groups) = groups_of(user)? else { continue };
-        let member = Member { name: user, groups: Some(&groups) };
-        for project in settings.projects.values().filter(|project| passes(&query.accounts, &project.name)) {
-            if settings.admits(&project.user_lists, &project.xuser_lists, member) {
-                let row = Association { user, account: &project.name, shares: project.shares };
-                write(&|field| field.2(&row))?;
-            }
-        }
-    }
-    Ok(())
+fn is_confirmed(out: &mut dyn Write) -> Result<bool, Failure> {
+    write!(out, "Would you like to commit changes?\n(N/y): ")?;
+    out.flush()?;
+    let mut answer = String::new();
+    let read = std::io::stdin().read_line(&mut answer);
+    read.map_err(|error| {
+        Failure::new(format!("nothing is changed, because the answer cannot be read: {error}"))
+    })?;
+    writeln!(out)?;
+    Ok(answer.trim_start().starts_with(['y', 'Y']))
 }
