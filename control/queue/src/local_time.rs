@@ -55,7 +55,12 @@ pub fn with_offset(text: &str) -> Option<String> {
     if text.parse::<Timestamp>().is_ok() {
         return Some(text.to_owned());
     }
-    Some(local(parse_iso(text)?.div_euclid(1000), "%Y-%m-%dT%H:%M:%S%:z"))
+    parse_iso(text).map(with_offset_of)
+}
+
+/// A moment in the local time zone with its offset from UTC: `2027-03-01T08:00:00+01:00`.
+pub fn with_offset_of(ms: i64) -> String {
+    local(ms.div_euclid(1000), "%Y-%m-%dT%H:%M:%S%:z")
 }
 
 /// As [`parse_iso`], for a time that may end with its offset from UTC.
