@@ -5,6 +5,7 @@ pub mod bricks;
 pub(crate) mod check;
 pub(crate) mod classes;
 pub(crate) mod credentials;
+pub(crate) mod import_slurm;
 pub mod losses;
 pub(crate) mod masters;
 pub(crate) mod mirror;
