@@ -88,7 +88,11 @@ pub fn plan(machines: &Machines, settings: &Settings, hosts: &BTreeMap<String, H
 
 /// Replaces the plan that the hosts follow.
 pub fn publish(disk: &Disk, layout: &Layout, overlays: &Overlays) -> Result<()> {
-    disk.publish(&layout.machines(), FILE, &sealed::seal_json(KIND, overlays)?, 0o644)
+    disk.publish(&layout.machines(), FILE, &seal(overlays)?, 0o644)
+}
+
+fn seal(overlays: &Overlays) -> Result<Vec<u8>> {
+    sealed::seal_json(KIND, overlays)
 }
 
 fn read(dir: &Path) -> Result<Overlays> {
