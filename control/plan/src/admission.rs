@@ -6,8 +6,9 @@ use files::{names, pattern};
 
 use crate::config::queues::{ParallelEnvironment, QueueConfig};
 use crate::config::reservations::Booking;
-use crate::config::resources::Value;
+use crate::config::resources::{Kind, QOS, RESERVATION, Resource, Value};
 use crate::config::settings::{Member, Settings};
+use crate::planner::{about_limit, qos_limit};
 use crate::queue::Queue;
 use crate::record::{Job, NewJob};
 use crate::request::Request;
@@ -219,6 +220,9 @@ pub fn admit(
             );
         }
     }
+    check_features(settings, request)?;
+    check_qos(settings, new, member)?;
+    check_reservation(settings, request, member)?;
     let named = settings.queues.iter().filter(|queue| is_named(settings, request, queue));
     let closed_everywhere = |queue: &QueueConfig| {
         let causes = queue.forms().map(|form| closed_to(settings, form.access(), request, member));
@@ -231,6 +235,72 @@ pub fn admit(
             format!("job rejected: {user} has no access to the queue {}", reasons.join(", nor to ")),
         ),
         _ => Ok(()),
+    }
+}
+
+/// The resources that `--constraint` and the options for GPUs name must exist.
+fn check_features(settings: &Settings, request: &Request) -> Result<(), Rejection> {
+    let is_feature = |name: &&str| settings.resource(name).is_some_and(|(_, kind)| kind == Kind::Bool);
+    if let Some(name) = request.any_of.iter().flat_map(|any_of| any_of.names()).find(|name| !is_feature(name))
+    {
+        let subject = Subject::Resource { name: name.to_owned(), asked_as: AskedAs::Feature };
+        return reject(
+            subject,
+            format!("unknown feature \"{name}\": it must be a resource of the type bool"),
+        );
+    }
+    if request.gpus.is_some() && !settings.resources.contains_key(Resource::GPU) {
+        let subject = Subject::Resource { name: Resource::GPU.into(), asked_as: AskedAs::Generic };
+        return reject(subject, format!("unknown resource \"{}\"", Resource::GPU));
+    }
+    for (name, field) in [(QOS, &request.qos), (RESERVATION, &request.reservation)] {
+        let is_ambiguous = field.as_deref().zip(request.text(name)).is_some_and(|(one, other)| one != other);
+        if (request.soft.contains_key(name) || is_ambiguous) && !settings.resources.contains_key(name) {
+            return reject(
+                Subject::Other(name.into()),
+                format!("-l {name} is a hard request, and a job has only one"),
+            );
+        }
+    }
+    Ok(())
+}
+
+fn check_qos(settings: &Settings, new: &NewJob, member: Member<'_>) -> Result<(), Rejection> {
+    let name = settings.qos_name(new);
+    let qos = settings.qos_of(new);
+    if qos.name != name {
+        return reject(
+            Subject::Qos(name.into()),
+            format!("job rejected: the requested QOS \"{name}\" does not exist"),
+        );
+    }
+    if !settings.may_use_qos(qos, member, new.request.project.as_deref()) {
+        let user = member.name;
+        return reject(
+            Subject::Qos(name.into()),
+            format!("job rejected: {user} has no access to the QOS \"{name}\""),
+        );
+    }
+    match qos_limit(settings, new).filter(|_| qos.deny_on_limit) {
+        Some(reason) => {
+            reject(Subject::QosLimit(reason), format!("job rejected: {}", about_limit(qos, reason)))
+        }
+        None => Ok(()),
+    }
+}
+
+fn check_reservation(settings: &Settings, request: &Request, member: Member<'_>) -> Result<(), Rejection> {
+    let Some(name) = settings.reservation_name(request) else { return Ok(()) };
+    match settings.booking(name) {
+        None => reject(
+            Subject::UnknownReservation(name.into()),
+            format!("job rejected: the requested reservation \"{name}\" does not exist"),
+        ),
+        Some(booking) if !booking.admits(member, request.project.as_deref()) => reject(
+            Subject::ClosedReservation(name.into()),
+            format!("job rejected: {} has no access to the reservation \"{name}\"", member.name),
+        ),
+        Some(_) => Ok(()),
     }
 }
 

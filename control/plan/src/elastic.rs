@@ -6,6 +6,7 @@ use files::names::HostNames;
 
 use crate::Record;
 use crate::config::elastic::Elastic;
+use crate::hardware::{Cpu, Hardware, Topology};
 use crate::planner::{self, Host, World};
 
 /// How many nodes to start, beside those that are `starting` and the `others` that exist.
@@ -19,6 +20,7 @@ pub fn shortage(world: World<'_>, elastic: &Elastic, starting: &BTreeSet<String>
     if possible == 0 || world.queue.pending().is_empty() {
         return below_min;
     }
+    let cpus: Vec<Cpu> = (0..elastic.slots).map(|id| Cpu { id, core: id, ..Cpu::default() }).collect();
     let node = Host {
         slots: elastic.slots,
         up: true,
@@ -26,6 +28,7 @@ pub fn shortage(world: World<'_>, elastic: &Elastic, starting: &BTreeSet<String>
         cores: elastic.slots,
         memory_bytes: elastic.memory.bytes(),
         available_bytes: elastic.memory.bytes(),
+        hardware: Hardware { topology: Topology::new(&cpus), ..Hardware::default() },
         ..Host::default()
     };
     let known: HostNames = world.hosts.keys().collect();

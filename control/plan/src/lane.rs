@@ -20,4 +20,16 @@ impl Lane {
             || Lane { uid: new.uid, project: new.request.project.clone(), allocation: allocation.clone() };
         (allocation.shares.len() == 1).then(lane)
     }
+
+    /// The allocation of each of its runs.
+    pub(crate) fn allocation(&self) -> &Allocation {
+        &self.allocation
+    }
+
+    /// The same lane for any CPUs of the same number.
+    pub(crate) fn on_any_cpus(&self) -> Lane {
+        let mut lane = self.clone();
+        lane.allocation.shares.iter_mut().for_each(|share| share.cpus.fill(0));
+        lane
+    }
 }

@@ -39,7 +39,7 @@ pub struct GpuRequest {
     /// `--ntasks-per-gpu`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tasks_per_gpu: Option<u32>,
-    /// `--cpus-per-gpu`: each host has at least so many of the job's slots for each of its GPUs.
+    /// `--cpus-per-gpu`: each host has at least so many of the job's slots for each of its GPUs, rounded down to whole tasks.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cpus_per_gpu: Option<u32>,
     /// `--mem-per-gpu`, which is reserved and is the limit.

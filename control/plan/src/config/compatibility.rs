@@ -6,8 +6,7 @@
 
 use files::Result;
 use files::disk::Disk;
-use files::layout::{Layout, create_once, exists};
-use files::version;
+use files::layout::{Layout, create_once};
 use serde::{Deserialize, Serialize};
 
 /// The file's name in `config/`.
@@ -44,11 +43,7 @@ impl Compatibility {
 
 /// Creates the file in a control directory that has no configuration yet.
 pub(super) fn create(disk: &Disk, layout: &Layout) -> Result<()> {
-    let is_new = !exists(&layout.id())? && !exists(&layout.config().join(super::queues::FILE))?;
-    if is_new && version::allows(layout.root(), version::SCHEDULER)? {
-        create_once(disk, &layout.config(), FILE, STOCK, 0o644)?;
-    }
-    Ok(())
+    create_once(disk, &layout.config(), FILE, STOCK, 0o644)
 }
 
 #[cfg(test)]
@@ -67,10 +62,9 @@ mod tests {
         let (new, old) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         assert_eq!(start(new.path()), parse(&[(FILE, STOCK)]).unwrap().compatibility);
         assert!(start(new.path()).grid_engine_output);
-        for cluster_version in [3, 4] {
-            version::simulate(old.path(), cluster_version).unwrap();
-            assert_eq!(start(old.path()), Compatibility::default());
-        }
+        start(old.path());
+        std::fs::remove_file(Layout::new(old.path()).config().join(FILE)).unwrap();
+        assert_eq!(start(old.path()), Compatibility::default());
     }
 
     #[test]

@@ -100,11 +100,6 @@ impl Network {
         self.mtu.unwrap_or(if self.vxlan.is_some() { 1500 - VXLAN_OVERHEAD } else { 1500 })
     }
 
-    /// Whether release 0.2.0 can read it.
-    pub fn is_released(&self) -> bool {
-        !self.nat && !self.dhcp
-    }
-
     fn check(&self) -> Result<(), String> {
         if !plain_name(&self.name) || self.name == NONE {
             return Err("it needs a name of letters, digits, \".\", \"_\" and \"-\", other than none".into());

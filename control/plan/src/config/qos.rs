@@ -12,7 +12,7 @@ use super::size::Size;
 /// The QOS that every cluster has.
 pub const NORMAL: &str = "normal";
 
-pub(super) static PLAIN: LazyLock<Qos> = LazyLock::new(|| Qos { name: NORMAL.into(), ..Qos::default() });
+pub(crate) static PLAIN: LazyLock<Qos> = LazyLock::new(|| Qos { name: NORMAL.into(), ..Qos::default() });
 
 /// A quality of service. `docs/admin/qos.md` describes each key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]

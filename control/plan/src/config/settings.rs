@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use files::disk::{self, Disk};
-use files::layout::{Layout, create_once};
+use files::layout::{Layout, create_once, exists};
 use files::names::{HostNames, plain_name};
 use files::pattern::{self, WILDCARDS};
 use files::sealed::{self, MESSAGE_MAX};
@@ -650,10 +650,14 @@ impl InForce {
 
 /// Creates the stock files that are missing.
 pub fn create(disk: &Disk, layout: &Layout) -> Result<()> {
-    compatibility::create(disk, layout)?;
-    let has_version_5 = version::allows(layout.root(), version::SCHEDULER_5)?;
+    let is_new = !exists(&layout.id())? && !exists(&layout.config().join(queues::FILE))?;
+    if is_new {
+        compatibility::create(disk, layout)?;
+    }
+    // The new keys would change what works on an existing cluster.
+    let has_new_keys = is_new && version::allows(layout.root(), version::SCHEDULER_5)?;
     for (name, text) in STOCK {
-        let text = if has_version_5 { text.to_owned() } else { super::gates::without_new_keys(text) };
+        let text = if has_new_keys { text.to_owned() } else { super::gates::without_new_keys(text) };
         create_once(disk, &layout.config(), name, &text, 0o644)?;
     }
     Ok(())

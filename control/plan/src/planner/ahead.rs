@@ -1,7 +1,7 @@
 //! Offers short tasks to their hosts before a slot is free, so that a slot does not wait for the master between two.
 //!
 //! An ordinary pass plans as if the short runs had ended. Its starts count for as long as each takes exactly the place of
-//! one of those runs.
+//! one of those runs. A start that is not particular about its CPUs gets those of the run whose place it takes.
 //!
 //! 1. A run that is offered ahead holds nothing, and is in the lane of one that does (`short_runs_get_successors`).
 //! 2. No job is passed over for one that is offered ahead (`another_users_turn_ends_the_offers`).
@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use super::cluster::Cluster;
 use super::{Pass, World};
 use crate::config::DISPATCH_MAX;
-use crate::{Delivery, Job, Lane, Record, Run, RunKey};
+use crate::{Allocation, Delivery, Job, Lane, NewJob, Record, Run, RunKey};
 
 /// The most runs that wait behind one short run.
 const DEPTH: usize = 4;
@@ -33,12 +33,40 @@ impl Holders {
     }
 }
 
+/// The lane of each run that gets one more successor, under [`Lane::on_any_cpus`].
+struct Places(HashMap<Lane, Vec<Lane>>);
+
+impl Places {
+    fn of(lanes: &HashMap<Lane, Holders>) -> Places {
+        let mut in_order: Vec<_> = lanes.iter().collect();
+        in_order.sort_by_key(|(_, holders)| holders.keys.first());
+        let mut places: HashMap<Lane, Vec<Lane>> = HashMap::new();
+        for (lane, holders) in in_order {
+            places.entry(lane.on_any_cpus()).or_default().extend(holders.open().iter().map(|_| lane.clone()));
+        }
+        Places(places)
+    }
+
+    /// The lane in which a start takes a place.
+    fn take(&mut self, new: &NewJob, allocation: &Allocation) -> Option<Lane> {
+        let own = Lane::of(new, allocation)?;
+        let lanes = self.0.get_mut(&own.on_any_cpus())?;
+        let any = lanes.len().checked_sub(1).filter(|_| !new.request.is_particular_about_cpus());
+        let place = lanes.iter().rposition(|lane| *lane == own).or(any)?;
+        Some(lanes.swap_remove(place))
+    }
+}
+
 /// The runs to offer ahead, after those of [`plan`](super::plan) have been applied.
 pub fn ahead(world: World<'_>, is_short: impl Fn(&Job, &Run) -> bool) -> Vec<Record> {
     // A run that waits on its host could begin too late for a maintenance window.
     if world.queue.pending().is_empty()
         || world.settings.maintenance.iter().any(|window| window.end.ms > world.now_ms)
     {
+        return Vec::new();
+    }
+    // It could also take what was freed for another job.
+    if world.queue.runs().any(|(_, run)| run.preempted_by.is_some()) {
         return Vec::new();
     }
     let mut lanes: HashMap<Lane, Holders> = HashMap::new();
@@ -56,10 +84,14 @@ pub fn ahead(world: World<'_>, is_short: impl Fn(&Job, &Run) -> bool) -> Vec<Rec
         return Vec::new();
     }
     let cluster = Cluster::new(world);
+    // The same holds for a reservation, but only on its hosts.
+    lanes.retain(|lane, _| {
+        let (site, _) = cluster.locate(&lane.allocation().shares[0].host, lane.allocation().queue());
+        site.is_none_or(|site| cluster.sites[site].bookings.is_empty())
+    });
     let (mut startable, mut records) = (BTreeMap::new(), Vec::new());
     for _ in 0..DEPTH {
-        let mut places: HashMap<Lane, usize> =
-            lanes.iter().map(|(lane, holders)| (lane.clone(), holders.open().len())).collect();
+        let mut places = Places::of(&lanes);
         let ended: BTreeSet<RunKey> = lanes.values().flat_map(Holders::open).copied().collect();
         if ended.is_empty() || records.len() >= DISPATCH_MAX {
             break;
@@ -70,14 +102,13 @@ pub fn ahead(world: World<'_>, is_short: impl Fn(&Job, &Run) -> bool) -> Vec<Rec
         for record in pass.records {
             let Record::Dispatched { key, host, allocation, at_ms, .. } = record else { return records };
             let job = world.queue.jobs.get(&key.job).filter(|job| !job.new.request.interactive);
-            let Some(lane) = job.and_then(|job| Lane::of(&job.new, &allocation)) else { return records };
-            let Some(left) = places.get_mut(&lane).filter(|left| **left > 0) else { return records };
-            *left -= 1;
+            let Some(lane) = job.and_then(|job| places.take(&job.new, &allocation)) else { return records };
+            let allocation = lane.allocation().clone();
             lanes.entry(lane).or_default().waiting += 1;
             records.push(Record::Dispatched { key, host, allocation, at_ms, delivery: Delivery::Ahead });
         }
         // A place that stays empty is reserved for another job, or nothing else waits.
-        if places.values().any(|left| *left > 0) {
+        if places.0.values().any(|lanes| !lanes.is_empty()) {
             break;
         }
     }
@@ -109,20 +140,15 @@ pub fn recalls(world: World<'_>) -> Option<Record> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::planner::testing::Bench;
+    use crate::planner::testing::{Bench, topology};
     use crate::planner::{instances, plan};
-    use crate::{Command, Exit, JobId, NewJob, Switch, TaskRange};
+    use crate::{Command, Exit, JobId, Switch, TaskRange};
 
     /// Two slots, with the first two tasks of an array on them.
     fn busy(task_limit: u32) -> (Bench, JobId) {
         let mut bench = Bench::with_hosts(&[], &[("n", 2)]);
         let job = bench.submit(NewJob { array: TaskRange::new(1, 20, 1), task_limit, ..bench.job(0, "") });
-        for mut record in plan(bench.world()) {
-            if let Record::Dispatched { delivery, .. } = &mut record {
-                *delivery = Delivery::Offered;
-            }
-            bench.apply(record);
-        }
+        bench.dispatch();
         (bench, job)
     }
 
@@ -151,6 +177,34 @@ mod tests {
         assert_eq!((instances(bench.world())[0].used, plan(bench.world())), (2, Vec::new()));
         assert_eq!(offer(&mut bench), Vec::from_iter(5..=12));
         assert_eq!(offer(&mut busy(3).0), [3], "-tc counts them");
+    }
+
+    #[test]
+    fn a_successor_gets_the_cpus_of_its_predecessor() {
+        let mut bench = Bench::with_hosts(&[], &[("n", 2)]);
+        bench.hosts.get_mut("n").unwrap().hardware.topology = topology(1, 8, 1);
+        // An earlier job pushes the tasks onto CPUs that a pass would not choose again.
+        bench.ask(1, "-binding=linear:4");
+        bench.submit(NewJob { array: TaskRange::new(1, 20, 1), ..bench.job(0, "") });
+        let earlier = bench.dispatch()[0];
+        bench.end(earlier, 0);
+        bench.dispatch();
+        assert_eq!(offer(&mut bench).len(), 2 * DEPTH);
+        let on = |cpu: u32| {
+            bench.queue.all_runs().filter(|(_, _, run)| run.allocation.shares[0].cpus == [cpu]).count()
+        };
+        assert_eq!([on(0), on(4)], [1 + DEPTH; 2]);
+    }
+
+    #[test]
+    fn a_preemption_revokes_the_offers() {
+        let (mut bench, _) = busy(0);
+        offer(&mut bench);
+        let users = "[[qos]]\nname = 'high'\npreempt = ['normal']";
+        bench.settings = crate::config::testing::parse(&[("users.toml", users)]).unwrap();
+        bench.ask(1, "qos=high");
+        bench.dispatch();
+        assert!(offer(&mut bench).is_empty() && bench.queue.succession(key(2)).is_none());
     }
 
     #[test]

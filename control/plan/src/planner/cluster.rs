@@ -1,10 +1,13 @@
 //! The hosts and queue instances of one moment, numbered so that a pass can work on vectors.
 
 use std::borrow::Cow;
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
 use files::names::find_host;
+use files::version;
 
+use super::cpus::{Core, cores_of};
 use super::load::{Holding, Load, end_ms};
 use super::{Host, World};
 use crate::admission::selects_host;
@@ -12,8 +15,10 @@ use crate::allocation::MEMORY;
 use crate::config::hosts::HostConfig;
 use crate::config::maintenance::Window;
 use crate::config::queues::{InitialState, QueueConfig};
-use crate::config::resources::{RESERVE_MEMORY, Value};
+use crate::config::reservations::Booking;
+use crate::config::resources::{RESERVE_MEMORY, Resource, Value};
 use crate::config::thresholds::{LoadValue, Thresholds};
+use crate::hardware::{Gpu, gpu_count, known_gpus};
 
 /// What keeps a queue instance from taking jobs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -85,9 +90,35 @@ pub(super) struct Site<'a> {
     pub instances: Vec<usize>,
     /// Its maintenance windows that are not over, by their starts.
     pub windows: Vec<&'a Window>,
+    /// The places in the settings of its reservations that are not over.
+    pub bookings: Vec<usize>,
+    /// The GPUs that it offers, if it has the resource.
+    pub gpu_count: Option<u64>,
+    /// What is known about the first of them.
+    pub gpus: &'a [Gpu],
+    cores: OnceCell<Vec<Core>>,
+}
+
+/// A time in which a host takes no jobs, or only certain ones.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Closure<'a> {
+    Window(&'a Window),
+    Booking(&'a Booking),
 }
 
 impl Site<'_> {
+    pub fn cpu_count(&self) -> u32 {
+        self.host.hardware.topology.as_slice().len() as u32
+    }
+
+    pub fn cores(&self) -> &[Core] {
+        self.cores.get_or_init(|| cores_of(&self.host.hardware.topology))
+    }
+
+    pub fn socket_of_node(&self, node: u32) -> Option<u32> {
+        self.host.hardware.topology.as_slice().iter().find(|cpu| cpu.node == node).map(|cpu| cpu.socket)
+    }
+
     fn is_beyond(&self, per_core: Option<f64>, thresholds: &Thresholds) -> bool {
         let Host { load_avg, memory_bytes, available_bytes, up, .. } = *self.host;
         let mut bounds =
@@ -138,6 +169,12 @@ pub(super) struct Cluster<'a> {
     pub variants: Vec<Vec<Variant<'a>>>,
     /// The sites that only some users or projects may use.
     pub restricted: Vec<usize>,
+    /// The place of the GPUs among the consumables.
+    pub gpu: Option<usize>,
+    /// Whether runs get CPUs.
+    pub binds: bool,
+    /// See [`Cluster::opened`].
+    pub is_opened: bool,
 }
 
 /// A queue's settings with some of its tables of `on` applied.
@@ -156,9 +193,13 @@ impl<'a> Cluster<'a> {
             is_numbered: resource.variable.is_some(),
         });
         let memory = Consumable { name: MEMORY, total: None, is_numbered: false };
+        let consumables: Vec<_> = [memory].into_iter().chain(consumables).collect();
         let mut cluster = Cluster {
             world,
-            consumables: [memory].into_iter().chain(consumables).collect(),
+            gpu: consumables.iter().position(|consumable| consumable.name == Resource::GPU),
+            binds: world.settings.policy.bind_cores && world.cluster_version >= version::SCHEDULER_5,
+            is_opened: false,
+            consumables,
             sites: Vec::with_capacity(world.hosts.len()),
             instances: Vec::new(),
             by_queue: vec![Vec::new(); world.settings.queues.len()],
@@ -176,10 +217,10 @@ impl<'a> Cluster<'a> {
         cluster
     }
 
-    /// Assumes that every instance takes jobs.
+    /// Assumes that every instance takes jobs, and that no reservation is in the way of a job or has yet to begin.
     pub fn opened(mut self) -> Cluster<'a> {
         self.instances.iter_mut().for_each(|instance| instance.closed = None);
-        self.sites.iter_mut().for_each(|site| site.windows.clear());
+        self.is_opened = true;
         self
     }
 
@@ -188,8 +229,11 @@ impl<'a> Cluster<'a> {
         let config = settings.host(name);
         let memory = config.and_then(|config| config.memory.as_ref()?.amount());
         let memory = memory.map_or(host.memory_bytes, |memory| memory.min(host.memory_bytes));
-        let others =
-            self.consumables[1..].iter().map(|consumable| config?.resources.get(consumable.name)?.amount());
+        let gpu_count = gpu_count(config, &host.hardware, &settings.policy);
+        let others = self.consumables[1..].iter().map(|consumable| match consumable.name {
+            Resource::GPU => gpu_count,
+            name => config?.resources.get(name)?.amount(),
+        });
         let capacities = [Some(memory)].into_iter().chain(others).collect();
         let fixed_slots = config.and_then(|config| config.slots);
         let slots = fixed_slots.unwrap_or(host.slots);
@@ -198,7 +242,24 @@ impl<'a> Cluster<'a> {
                 && window.hosts.iter().any(|entry| settings.means_host(entry, name))
         };
         let windows = settings.maintenance.iter().filter(is_coming).collect();
-        let mut site = Site { name, host, config, slots, capacities, instances: Vec::new(), windows };
+        let is_booked = |place: &usize| {
+            let booking = &settings.reservations[*place];
+            booking.end.ms > self.world.now_ms && booking.has_host(settings, name)
+        };
+        let gpus = known_gpus(config, &host.hardware);
+        let mut site = Site {
+            name,
+            host,
+            config,
+            slots,
+            capacities,
+            instances: Vec::new(),
+            windows,
+            bookings: (0..settings.reservations.len()).filter(is_booked).collect(),
+            gpu_count,
+            gpus: &gpus[..gpu_count.unwrap_or(0).min(gpus.len() as u64) as usize],
+            cores: OnceCell::new(),
+        };
         if config.is_some_and(|config| config.access().iter().any(|list| !list.is_empty())) {
             self.restricted.push(self.sites.len());
         }
@@ -307,16 +368,23 @@ impl<'a> Cluster<'a> {
         })
     }
 
-    /// The first maintenance window that a run in an instance could reach into. Its warning signal delays its end.
-    pub fn window_within(
+    /// A maintenance window or a reservation that a run in an instance could reach into. Its warning signal delays its
+    /// end. A run in the reservation `own` ends with it, and yields only to the reservations that win over it.
+    pub fn closure_within(
         &self,
         instance: usize,
         start_ms: i64,
         duration_s: Option<u64>,
-    ) -> Option<&'a Window> {
-        let notify_s = self.queue_of(instance).notify.as_secs();
+        own: Option<usize>,
+    ) -> Option<Closure<'a>> {
+        let site = Some(self.site_of(instance)).filter(|_| !self.is_opened)?;
+        let notify_s = if own.is_some() { 0 } else { self.queue_of(instance).notify.as_secs() };
         let end_ms = end_ms(start_ms, duration_s.map(|seconds| seconds.saturating_add(notify_s)));
-        self.site_of(instance).windows.iter().copied().find(|window| window.overlaps(start_ms, end_ms))
+        let window = site.windows.iter().copied().find(|window| window.overlaps(start_ms, end_ms));
+        let stronger = site.bookings.iter().filter(|place| own.is_none_or(|own| **place < own));
+        let mut bookings = stronger.map(|place| &self.world.settings.reservations[*place]);
+        let booking = bookings.find(|booking| booking.overlaps(start_ms, end_ms));
+        window.map(Closure::Window).or(booking.map(Closure::Booking))
     }
 
     pub fn site_of(&self, instance: usize) -> &Site<'a> {

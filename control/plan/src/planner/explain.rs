@@ -2,15 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use super::cluster::Cluster;
-use super::load::{Load, NEVER};
+use super::cluster::{Closure, Cluster};
+use super::load::{Load, NEVER, end_ms};
 use super::need::{Need, Obstacle};
-use super::place::{self, Bounds, least_per_host, room, window_in_the_way};
+use super::place::{self, Bounds, closure_in_the_way, least_per_host, room, within_units};
+use super::qos::about_limit;
 use super::quota::Quota;
 use super::quota_sets::Budget;
 use super::{Pass, World};
+use crate::config::SLOTS_MAX;
 use crate::config::elastic::Elastic;
-use crate::config::maintenance::Window;
 use crate::config::queues::AllocationRule;
 use crate::{Job, NewJob};
 
@@ -38,6 +39,9 @@ pub fn explain(world: World<'_>, job: &Job, show_time: fn(i64) -> String) -> Vec
     if !own.is_empty() {
         return own;
     }
+    if job.preemptions > 0 && world.queue.runs().any(|(_, run)| run.preempted_by == Some(job.new.id)) {
+        return vec!["it has preempted other jobs, and waits for their end".into()];
+    }
     let cluster = Cluster::new(world);
     let mut pass = Pass::new(&cluster);
     let has_turn = pass.run(Some(job.new.id));
@@ -47,6 +51,9 @@ pub fn explain(world: World<'_>, job: &Job, show_time: fn(i64) -> String) -> Vec
     let bounds = pass.bounds(&job.new);
     let mut reasons = obstacles(&cluster, &Bounds { reservations: &[], ..bounds });
     let need = Need::new(&cluster, &job.new, &mut Default::default());
+    if need.barrier.is_some() || place::qos_obstacle(&cluster, &need, &bounds).is_some() {
+        return reasons;
+    }
     if reasons.is_empty() && place::place(&cluster, &need, &bounds).is_some() {
         let reason =
             if has_turn { "it can start, and waits for the master" } else { "other jobs come first" };
@@ -125,8 +132,12 @@ pub fn verify(world: World<'_>, new: &NewJob, assume: Assume) -> Vec<String> {
     )
 }
 
-fn about_window(Window { name, start, end, .. }: &Window, now_ms: i64, duration_s: Option<u64>) -> String {
-    let span = format!("the maintenance window \"{name}\" from {} to {}", start.text, end.text);
+fn about_closure(closure: Closure<'_>, now_ms: i64, duration_s: Option<u64>) -> String {
+    let (kind, name, start, end) = match closure {
+        Closure::Window(window) => ("maintenance window", &window.name, &window.start, &window.end),
+        Closure::Booking(booking) => ("reservation", &booking.name, &booking.start, &booking.end),
+    };
+    let span = format!("the {kind} \"{name}\" from {} to {}", start.text, end.text);
     match duration_s {
         _ if start.ms <= now_ms => format!("its host is in {span}"),
         Some(_) => format!("the job could not end before {span}; a shorter h_rt may fit in before"),
@@ -151,6 +162,12 @@ fn obstacles(cluster: &Cluster<'_>, bounds: &Bounds<'_>) -> Vec<String> {
     if place::place(cluster, &need, bounds).is_some() {
         return Vec::new();
     }
+    if let Some(barrier) = need.barrier {
+        return vec![barrier.text];
+    }
+    if let Some(reason) = place::qos_obstacle(cluster, &need, bounds) {
+        return vec![about_limit(need.terms.qos, reason)];
+    }
     for choice in &need.choices {
         let mut limits = bounds.quota.slot_limits(bounds.new, choice);
         if let Some((limit, left)) = limits.find(|(_, left)| *left < need.min) {
@@ -160,14 +177,20 @@ fn obstacles(cluster: &Cluster<'_>, bounds: &Bounds<'_>) -> Vec<String> {
         let (least, mut offered) = (least_per_host(&need, choice), 0);
         let (mut budget, mut tightest) =
             (Budget::new(cluster, &bounds.quota.counters, bounds.new, &need, choice), None);
+        let usable = |instance: usize| {
+            let end_ms = end_ms(cluster.world.now_ms, choice.duration_s);
+            let stock = bounds.stock(cluster, cluster.instances[instance].site, end_ms);
+            let slots = room(cluster, &need, bounds.load, instance, least)?;
+            within_units(cluster, &need, &stock, instance, slots, least)
+        };
         for instance in choice.candidates.iter().map(|candidate| candidate.instance) {
             let (quota, here) = (budget.tightest(instance), name(choice.queue, Some(instance)));
-            match (window_in_the_way(cluster, bounds.new, choice, instance), quota) {
-                (Some(window), _) => {
-                    note(here, about_window(window, cluster.world.now_ms, choice.duration_s))
+            match (closure_in_the_way(cluster, &need, choice, instance), quota) {
+                (Some(closure), _) => {
+                    note(here, about_closure(closure, cluster.world.now_ms, choice.duration_s))
                 }
                 (None, Some((slots, why))) if slots < least => note(here, why),
-                (None, quota) => match room(cluster, &need, bounds.load, instance, least) {
+                (None, quota) => match usable(instance) {
                     Ok(slots) => {
                         (offered, tightest) = (offered + slots, tightest.into_iter().chain(quota).min())
                     }
@@ -183,9 +206,16 @@ fn obstacles(cluster: &Cluster<'_>, bounds: &Bounds<'_>) -> Vec<String> {
                 _ if bounds.new.request.master_queues.is_empty() => String::new(),
                 _ => " with the first host that -masterq names".to_owned(),
             };
+            let hosts = need.request.hosts.map(|hosts| match hosts.max {
+                max if max == hosts.min => format!(" on {max} hosts"),
+                SLOTS_MAX => format!(" on at least {} hosts", hosts.min),
+                max => format!(" on {} to {max} hosts", hosts.min),
+            });
+            let gpus = need.total_gpus.map(|total| format!(" with {total} GPUs"));
+            let shape: String = hosts.into_iter().chain(gpus).chain([rule]).collect();
             note(
                 name(choice.queue, None),
-                format!("its {offered} usable slots do not give {}{rule}", need.min),
+                format!("its {offered} usable slots do not give {}{shape}", need.min),
             );
         }
     }

@@ -1,6 +1,9 @@
 //! What is in use at one time: now, or when a reservation begins.
 
+use std::rc::Rc;
+
 use super::cluster::{Cluster, Instance};
+use super::units::{Owners, Units};
 use crate::Allocation;
 
 /// The end of a run without a time limit.
@@ -15,7 +18,7 @@ pub(super) fn end_ms(start_ms: i64, duration_s: Option<u64>) -> i64 {
 /// An allocation in the numbers of a [`Cluster`].
 #[derive(Debug, Clone)]
 pub(super) struct Holding {
-    since_ms: i64,
+    pub since_ms: i64,
     pub end_ms: i64,
     exclusive: bool,
     claims: Vec<Claim>,
@@ -27,6 +30,9 @@ struct Claim {
     instance: Option<usize>,
     slots: u32,
     amounts: Vec<(usize, u64)>,
+    units: Units,
+    /// Its queue is subordinate to another.
+    yields: bool,
 }
 
 impl Holding {
@@ -36,7 +42,15 @@ impl Holding {
             let number =
                 |name: &str| cluster.consumables.iter().position(|consumable| consumable.name == name);
             let amounts = share.consumed.iter().filter_map(|(name, amount)| Some((number(name)?, *amount)));
-            Claim { site, instance, slots: share.slots, amounts: amounts.collect() }
+            let yields = instance.is_some_and(|instance| !cluster.instances[instance].above.is_empty());
+            Claim {
+                site,
+                instance,
+                slots: share.slots,
+                amounts: amounts.collect(),
+                units: Units::of(share),
+                yields,
+            }
         });
         // A run that is over its limit is about to end.
         let end_ms = end_ms(since_ms, allocation.duration_s).max(cluster.world.now_ms);
@@ -45,6 +59,10 @@ impl Holding {
 
     pub fn sites(&self) -> impl Iterator<Item = usize> {
         self.claims.iter().filter_map(|claim| claim.site)
+    }
+
+    pub fn units_on(&self, site: usize) -> impl Iterator<Item = &Units> {
+        self.claims.iter().filter(move |claim| claim.site == Some(site)).map(|claim| &claim.units)
     }
 
     /// Runs without a time limit are assumed to end last, the oldest first.
@@ -71,6 +89,8 @@ pub(super) struct Load {
     totals: Vec<i64>,
     /// For each site: the memory that its kernel has available, less the reservations that it has not seen yet.
     available: Vec<i64>,
+    /// For each site. Copies of a load share those that they have not changed.
+    owners: Vec<Rc<Owners>>,
 }
 
 impl Load {
@@ -82,6 +102,7 @@ impl Load {
             instances: vec![Occupancy::default(); cluster.instances.len()],
             sites: vec![Occupancy::default(); cluster.sites.len()],
             amounts: vec![0; cluster.sites.len() * cluster.consumables.len()],
+            owners: std::iter::repeat_n(Rc::default(), cluster.sites.len()).collect(),
             totals: vec![0; cluster.consumables.len()],
             available: cluster.sites.iter().map(|site| site.host.memory_bytes.cast_signed()).collect(),
         }
@@ -108,6 +129,13 @@ impl Load {
             for occupancy in on_instance.into_iter().chain(claim.site.map(|site| &mut self.sites[site])) {
                 occupancy.slots += sign * i64::from(claim.slots);
                 occupancy.exclusive_runs += sign * i64::from(holding.exclusive);
+            }
+            if let Some(site) = claim.site.filter(|_| !claim.units.is_empty()) {
+                let owners = Rc::make_mut(&mut self.owners[site]);
+                owners.count(&claim.units, sign as i32);
+                if claim.yields {
+                    owners.count_yielding(&claim.units, sign as i32);
+                }
             }
             for (consumable, amount) in &claim.amounts {
                 let amount = sign * amount.cast_signed();
@@ -170,7 +198,21 @@ impl Load {
         });
         let in_queue = shared.fold(i64::from(instance.slots) - self.instances[index].slots, i64::min);
         let on_host = i64::from(cluster.sites[instance.site].slots) - beside.slots;
-        u32::try_from(in_queue.min(on_host)).ok().filter(|free| *free > 0).ok_or("all its slots are in use")
+        let free = u32::try_from(in_queue.min(on_host))
+            .ok()
+            .filter(|free| *free > 0)
+            .ok_or("all its slots are in use")?;
+        // A run that has whole cores has more CPUs than slots.
+        let site = &cluster.sites[instance.site];
+        if !cluster.binds || site.slots > site.cpu_count() || !instance.below.is_empty() {
+            return Ok(free);
+        }
+        let cpus = u32::try_from(i64::from(site.cpu_count()) - self.owners[instance.site].owned_cpus);
+        Ok(free.min(cpus.ok().filter(|cpus| *cpus > 0).ok_or("all its CPUs are in use")?))
+    }
+
+    pub fn owners(&self, site: usize) -> &Owners {
+        &self.owners[site]
     }
 
     /// `None` if the host does not have the consumable.

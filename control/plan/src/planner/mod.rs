@@ -2,28 +2,42 @@
 //!
 //! One pass takes the waiting jobs in the order of their priority (`order`). It finds the queue instances that suit
 //! each job (`need`) and places the job on those with free capacity (`place`). For a job that does not fit yet it reserves
-//! resources (`reserve`), and later jobs start only if they do not delay it.
+//! resources (`reserve`), and later jobs start only if they do not delay it. A job whose QOS allows it evicts runs
+//! instead (`preempt`). `units` chooses the CPUs and GPUs on each host.
 //!
 //! 1. No allocation exceeds a capacity or a limit, or lacks a permission. `no_capacity_or_limit_is_exceeded`
 //! 2. The same state gives the same plan. `the_same_state_gives_the_same_plan`
 //! 3. Narrow jobs do not starve a wide one. `a_wide_job_is_not_starved`
 
 mod ahead;
+mod allocate;
 mod cluster;
+mod cpus;
+mod divide;
 pub mod explain;
 mod load;
 mod need;
 mod order;
 mod place;
+mod preempt;
+mod qos;
 mod quota;
 mod quota_sets;
 mod reserve;
 mod suitability;
 mod suspend;
+mod terms;
 pub mod testing;
+mod units;
 mod vms;
 mod waiting;
 
+#[cfg(test)]
+mod cores_and_gpus;
+#[cfg(test)]
+mod ownership;
+#[cfg(test)]
+mod policies;
 #[cfg(test)]
 mod properties;
 #[cfg(test)]
@@ -38,6 +52,8 @@ pub use cluster::{InstanceView, instances};
 pub use explain::{Assume, explain, verify};
 pub use need::{duration_s, takes};
 pub use order::{Rank, ranks};
+pub(crate) use qos::about_limit;
+pub use qos::qos_limit;
 pub use quota_sets::{Counter, Counters};
 pub use suitability::{hosts_offering, instances_offering};
 pub use suspend::interventions;
@@ -45,13 +61,15 @@ pub use vms::{Applicant, Fitness, Tenant, place_vm};
 pub use waiting::{Waiting, why_waiting};
 
 use crate::config::DISPATCH_MAX;
+use crate::config::resources::Resource;
 use crate::config::settings::{Member, Settings};
-use crate::{Allocation, Delivery, Job, JobId, NewJob, Queue, Ranges, Record, Request, RunKey, Share};
+use crate::{Allocation, Delivery, Job, JobId, NewJob, Queue, Ranges, Record, Request, RunKey};
 use cluster::Cluster;
 use load::{Holding, Load};
 use need::{KnownCandidates, Need};
 use order::Order;
 use place::{Bounds, Placement};
+use preempt::Outlook;
 use quota::Quota;
 use reserve::Reservation;
 
@@ -133,7 +151,7 @@ impl<'a> World<'a> {
     }
 }
 
-/// The runs to start now, at most [`DISPATCH_MAX`], and the jobs that have got a reservation.
+/// The runs to start now, at most [`DISPATCH_MAX`], the jobs that have got a reservation, and the runs to preempt.
 pub fn plan(world: World<'_>) -> Vec<Record> {
     if world.queue.pending().is_empty() && world.queue.reserved().next().is_none() {
         return Vec::new();
@@ -144,6 +162,20 @@ pub fn plan(world: World<'_>) -> Vec<Record> {
     pass.records
 }
 
+/// Jobs of one category have the same need.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+struct Category<'a> {
+    uid: u32,
+    is_slurm: bool,
+    request: &'a Request,
+}
+
+impl<'a> Category<'a> {
+    fn of(new: &'a NewJob) -> Category<'a> {
+        Category { uid: new.uid, is_slurm: new.slurm.is_some(), request: &new.request }
+    }
+}
+
 /// The state of one planning pass.
 struct Pass<'a> {
     cluster: &'a Cluster<'a>,
@@ -151,15 +183,19 @@ struct Pass<'a> {
     holdings: Vec<Holding>,
     load: Load,
     quota: Quota<'a>,
-    /// The numbered units in use, as host, resource and number.
+    /// The numbered units in use, as host, resource and number. The load has those of GPUs.
     devices: BTreeSet<(&'a str, &'a str, u32)>,
     reservations: Vec<Reservation>,
     /// What each request needs. `None`: it did not fit, and nothing is freed within a pass.
-    needs: HashMap<(u32, &'a Request), Option<Need<'a>>>,
+    needs: HashMap<Category<'a>, Option<Need<'a>>>,
     candidates: KnownCandidates<'a>,
     /// The tasks that may still start, of each job that has had a start.
     startable: BTreeMap<JobId, Startable>,
     records: Vec<Record>,
+    /// Whether any QOS can preempt in this pass.
+    may_preempt: bool,
+    /// From the first job on that tries to.
+    outlook: Option<Outlook<'a>>,
 }
 
 struct Startable {
@@ -183,10 +219,13 @@ impl Startable {
 
 impl<'a> Pass<'a> {
     fn new(cluster: &'a Cluster<'a>) -> Pass<'a> {
-        Pass::without(cluster, BTreeSet::new())
+        let world = cluster.world;
+        let may_preempt = world.cluster_version >= files::version::SCHEDULER_5
+            && world.settings.qos.values().any(|qos| !qos.preempt.is_empty());
+        Pass { may_preempt, ..Pass::without(cluster, BTreeSet::new()) }
     }
 
-    /// A pass as if some runs had ended.
+    /// A pass as if some runs had ended. It preempts nothing.
     fn without(cluster: &'a Cluster<'a>, ended: BTreeSet<RunKey>) -> Pass<'a> {
         let world = cluster.world;
         let (mut holdings, mut quota, mut devices) =
@@ -198,7 +237,7 @@ impl<'a> Pass<'a> {
         for (allocation, since_ms) in world.allocations_without(ended) {
             holdings.push(Holding::new(cluster, allocation, since_ms));
             for share in &allocation.shares {
-                for (name, numbers) in &share.devices {
+                for (name, numbers) in share.devices.iter().filter(|(name, _)| *name != Resource::GPU) {
                     devices
                         .extend(numbers.iter().map(|number| (share.host.as_str(), name.as_str(), *number)));
                 }
@@ -208,7 +247,20 @@ impl<'a> Pass<'a> {
         holdings.sort_by_key(Holding::ending_order);
         let (reservations, needs, candidates, startable, records) = Default::default();
         let load = Load::now(cluster, &holdings);
-        Pass { cluster, holdings, load, quota, devices, reservations, needs, candidates, startable, records }
+        Pass {
+            cluster,
+            holdings,
+            load,
+            quota,
+            devices,
+            reservations,
+            needs,
+            candidates,
+            startable,
+            records,
+            may_preempt: false,
+            outlook: None,
+        }
     }
 
     /// Plans until nothing more can start, or until it is the turn of the job `until`. True in that case.
@@ -216,11 +268,14 @@ impl<'a> Pass<'a> {
         let world = self.cluster.world;
         let mut order = Order::new(world);
         let mut is_open = self.has_free_slot();
-        while let Some(job) = order.next().filter(|_| is_open && self.records.len() < DISPATCH_MAX) {
+        while let Some(job) =
+            order.next().filter(|_| (is_open || self.may_preempt) && self.records.len() < DISPATCH_MAX)
+        {
             if until == Some(job.new.id) {
                 return true;
             }
-            if self.quota.is_at_run_limit(&job.new) {
+            let has_no_chance = !is_open && world.settings.qos_of(&job.new).preempt.is_empty();
+            if has_no_chance || self.quota.is_at_run_limit(&job.new) {
                 order.skip_holder();
                 continue;
             }
@@ -254,58 +309,32 @@ impl<'a> Pass<'a> {
         Bounds { load: &self.load, reservations: &self.reservations, quota: &self.quota, new }
     }
 
-    /// Returns the slots of the task if it starts.
+    /// Returns the slots of the task if it starts, or if preemption makes room for it.
     fn start_or_reserve(&mut self, job: &'a Job, index: u64) -> Option<u32> {
-        let category = (job.new.uid, &*job.new.request);
+        let category = Category::of(&job.new);
         let need = match self.needs.get_mut(&category) {
             Some(known) => known.take()?,
             None => Need::new(self.cluster, &job.new, &mut self.candidates),
         };
-        let Some(placement) = place::place(self.cluster, &need, &self.bounds(&job.new)) else {
+        let placement = place::place(self.cluster, &need, &self.bounds(&job.new));
+        let slots = match placement.and_then(|placement| self.allocation(&job.new, &need, &placement)) {
+            Some(allocation) => Some(self.start(job, index, allocation)),
+            None => self.preempt(job, &need),
+        };
+        if slots.is_none() {
             self.reserve(job, &need);
-            self.needs.insert(category, None);
-            return None;
-        };
-        let mut allocation = self.allocation(&job.new, &need, &placement);
-        self.number_devices(&mut allocation, &placement);
-        self.needs.insert(category, Some(need));
-        Some(self.start(job, index, allocation))
-    }
-
-    fn allocation(&self, new: &NewJob, need: &Need<'_>, placement: &Placement) -> Allocation {
-        let (cluster, choice) = (self.cluster, &need.choices[placement.choice]);
-        // The first host has the script, and with it the limit of time.
-        let queue = cluster.queue_of(placement.shares[0].0);
-        let share = |(place, (instance, slots)): (usize, &(usize, u32))| {
-            let site = cluster.site_of(*instance);
-            let amounts = need.demands_on(cluster, *instance).map(|demand| {
-                (cluster.consumables[demand.consumable].name.to_owned(), demand.amount(*slots, place == 0))
-            });
-            Share {
-                host: site.name.to_owned(),
-                queue: queue.name.clone(),
-                slots: *slots,
-                consumed: amounts.filter(|(_, amount)| *amount > 0).collect(),
-                devices: BTreeMap::new(),
-            }
-        };
-        let checkpoint = new.request.checkpoint.as_ref();
-        Allocation {
-            shares: placement.shares.iter().enumerate().map(share).collect(),
-            parallel: choice.environment.map(|pe| pe.name.clone()),
-            exclusive: need.exclusive,
-            duration_s: need::duration_s(&new.request, queue),
-            rerun: !new.request.interactive && new.rerun.unwrap_or(queue.rerun || checkpoint.is_some()),
-            movable: checkpoint.is_some_and(|ckpt| ckpt.movable),
         }
+        self.needs.insert(category, slots.and(Some(need)));
+        slots
     }
 
-    /// Gives each share the lowest free numbers of its numbered consumables.
-    fn number_devices(&mut self, allocation: &mut Allocation, placement: &Placement) {
-        for (share, (instance, _)) in allocation.shares.iter_mut().zip(&placement.shares) {
-            let site = self.cluster.site_of(*instance);
+    /// The allocation for a start. Each share gets the lowest free numbers of its numbered consumables other than GPUs.
+    fn allocation(&mut self, new: &NewJob, need: &Need<'_>, placement: &Placement) -> Option<Allocation> {
+        let mut allocation = self.bounds(new).allocate(self.cluster, need, placement)?;
+        for (share, part) in allocation.shares.iter_mut().zip(&placement.parts) {
+            let site = self.cluster.site_of(part.instance);
             for (consumable, capacity) in self.cluster.consumables.iter().zip(&site.capacities) {
-                if consumable.is_numbered && capacity.is_some() {
+                if consumable.is_numbered && capacity.is_some() && consumable.name != Resource::GPU {
                     let count = share.consumed.get(consumable.name).copied().unwrap_or(0) as usize;
                     let free =
                         (0..).filter(|number| self.devices.insert((site.name, consumable.name, *number)));
@@ -313,12 +342,16 @@ impl<'a> Pass<'a> {
                 }
             }
         }
+        Some(allocation)
     }
 
     fn start(&mut self, job: &Job, index: u64, allocation: Allocation) -> u32 {
         let at_ms = self.cluster.world.now_ms;
         let holding = Holding::new(self.cluster, &allocation, at_ms);
         self.load.add(&holding);
+        if let Some(outlook) = &mut self.outlook {
+            outlook.load.add(&holding);
+        }
         for reservation in &mut self.reservations {
             reservation.note_start(&holding);
         }

@@ -6,12 +6,14 @@ use std::rc::Rc;
 
 use super::cluster::Cluster;
 use super::suitability::{candidate, covers};
+use super::terms::{Barrier, Terms};
 use crate::admission::{self, is_listed};
 use crate::allocation::MEMORY;
 use crate::config::machines::DEFAULT_MEMORY;
 use crate::config::queues::{AllocationRule, ParallelEnvironment, QueueConfig};
 use crate::config::resources::{IMAGE, LIMIT_MEMORY, RESERVE_MEMORY, Scope, Value, builtin};
 use crate::config::settings::{Member, Settings};
+use crate::request::GpuRequest;
 use crate::{NewJob, Request};
 
 /// Why a job cannot use a queue or a queue instance.
@@ -48,6 +50,8 @@ impl fmt::Display for Obstacle<'_> {
 pub(super) struct Demand {
     pub consumable: usize,
     pub per_slot: u64,
+    /// `per_slot` counts once for so many slots, or for a part of them. 0 means 1.
+    pub step: u32,
     pub per_host: u64,
     pub per_job: u64,
     /// It comes from the resource's `default`, so a host without the resource will do.
@@ -58,7 +62,7 @@ impl Demand {
     /// On one host.
     pub fn amount(&self, slots: u32, is_first_host: bool) -> u64 {
         let once = if is_first_host { self.per_job } else { 0 };
-        self.per_slot.saturating_mul(slots.into()).max(self.per_host).max(once)
+        self.per_slot.saturating_mul(slots.div_ceil(self.step.max(1)).into()).max(self.per_host).max(once)
     }
 
     /// The most slots whose demand fits into `left`.
@@ -66,7 +70,8 @@ impl Demand {
         if self.per_host.max(self.per_job) > left {
             return 0;
         }
-        left.checked_div(self.per_slot).and_then(|slots| u32::try_from(slots).ok()).unwrap_or(u32::MAX)
+        let steps = left.checked_div(self.per_slot).and_then(|steps| u32::try_from(steps).ok());
+        steps.unwrap_or(u32::MAX).saturating_mul(self.step.max(1))
     }
 
     fn include(&mut self, request: &Request, name: &str, scope: Scope, amount: u64) {
@@ -78,7 +83,19 @@ impl Demand {
         *field = amount.max(*field);
     }
 
-    fn of_memory(request: &Request, names: &[&str]) -> Demand {
+    /// The GPUs that follow from the slots on a host, for a request in Slurm's forms.
+    fn of_gpus(request: &Request, asked: &GpuRequest, consumable: usize) -> Demand {
+        let tasks = if asked.per_task.is_some() { 1 } else { asked.tasks_per_gpu.unwrap_or(1) };
+        Demand {
+            consumable,
+            per_slot: asked.per_task.or(asked.tasks_per_gpu.and(Some(1))).unwrap_or(0).into(),
+            step: request.cpus_per_task().saturating_mul(tasks),
+            per_host: request.least_gpus_per_host(),
+            ..Demand::default()
+        }
+    }
+
+    pub fn of_memory(request: &Request, names: &[&str]) -> Demand {
         let mut demand = Demand::default();
         for name in names {
             demand.include(request, name, Scope::Slot, request.amount(name).unwrap_or(0));
@@ -113,10 +130,20 @@ pub(super) type KnownCandidates<'a> = HashMap<(&'a Request, usize), Rc<[Candidat
 
 #[derive(Debug)]
 pub(super) struct Need<'a> {
+    pub request: &'a Request,
+    pub terms: Terms<'a>,
+    /// With it, there are no choices.
+    pub barrier: Option<Barrier>,
     pub min: u32,
     pub max: u32,
     pub multiple: u32,
     pub exclusive: bool,
+    /// It gets CPUs.
+    pub is_bound: bool,
+    /// The GPUs on all its hosts, if they do not follow from its demand.
+    pub total_gpus: Option<u64>,
+    /// Slurm's `--exclusive`.
+    pub takes_all_gpus: bool,
     pub demands: Vec<Demand>,
     /// What the host's kernel must report as available.
     pub available_memory: Demand,
@@ -130,6 +157,22 @@ impl<'a> Need<'a> {
 
     /// Also calls `excluded` with each queue that does not suit the job, and each such instance that is not `known`.
     pub fn explained(
+        cluster: &Cluster<'a>,
+        new: &'a NewJob,
+        known: &mut KnownCandidates<'a>,
+        excluded: &mut impl FnMut(usize, Option<usize>, Obstacle<'a>),
+    ) -> Need<'a> {
+        match Terms::of(cluster.world, new, cluster.is_opened) {
+            Ok(terms) => Need::under(terms, cluster, new, known, excluded),
+            Err(barrier) => {
+                Need { barrier: Some(barrier), ..Need::with(Terms::plain(), cluster, new, Vec::new()) }
+            }
+        }
+    }
+
+    /// The same under given terms.
+    pub fn under(
+        terms: Terms<'a>,
         cluster: &Cluster<'a>,
         new: &'a NewJob,
         known: &mut KnownCandidates<'a>,
@@ -153,7 +196,7 @@ impl<'a> Need<'a> {
                 continue;
             }
             let judge = |instance: &usize| {
-                candidate(cluster, request, *instance)
+                candidate(cluster, request, terms.booking, *instance)
                     .map_err(|why| excluded(queue, Some(*instance), why))
                     .ok()
             };
@@ -195,21 +238,78 @@ impl<'a> Need<'a> {
                     queue,
                     environment,
                     rule: rule(request, environment),
-                    duration_s,
+                    duration_s: terms.shorten(duration_s),
                     candidates,
                 });
             }
         }
+        Need::with(terms, cluster, new, choices)
+    }
+
+    fn with(terms: Terms<'a>, cluster: &Cluster<'a>, new: &'a NewJob, choices: Vec<Choice<'a>>) -> Need<'a> {
+        let request = &*new.request;
         let (min, max) = request.slots();
+        let asked = request.gpus.as_ref().filter(|_| cluster.gpu.is_some());
+        let total = asked.and_then(|asked| asked.total).map(u64::from);
+        // The tasks that share a GPU stay together, unless the job needs more hosts than that leaves.
+        let sharing = asked.and_then(|asked| asked.tasks_per_gpu?.checked_mul(request.cpus_per_task()));
+        let sharing =
+            sharing.filter(|slots| min.is_multiple_of(*slots) && min / slots >= request.least_hosts());
+        let takes_all_gpus = request.is_exclusive() && new.slurm.is_some() && cluster.gpu.is_some();
         Need {
+            request,
+            terms,
+            barrier: None,
             min,
             max,
-            multiple: request.parallel.as_ref().map_or(1, |pe| pe.multiple),
+            multiple: sharing.unwrap_or(request.cpus_per_task()),
+            is_bound: cluster.binds,
+            total_gpus: total.filter(|total| Some(*total) > request.gpus_of_tasks()),
+            takes_all_gpus,
             exclusive: request.is_exclusive(),
-            demands: demands(cluster, request),
+            demands: demands(cluster, request, takes_all_gpus),
             available_memory: Demand::of_memory(request, &["mem_free", "virtual_free"]),
             choices,
         }
+    }
+
+    pub fn gpu_kind(&self) -> Option<&'a str> {
+        self.request.gpus.as_ref()?.kind.as_deref()
+    }
+
+    pub fn cpus_per_gpu(&self) -> Option<u64> {
+        self.request.gpus.as_ref()?.cpus_per_gpu.map(u64::from)
+    }
+
+    /// 0 if its memory does not depend on its GPUs.
+    pub fn bytes_per_gpu(&self) -> u64 {
+        self.request.gpus.as_ref().and_then(|gpus| gpus.bytes_per_gpu).unwrap_or(0)
+    }
+
+    /// Whether a host can give it more GPUs than its demand.
+    pub fn has_extra_gpus(&self) -> bool {
+        self.total_gpus.is_some() || self.takes_all_gpus
+    }
+
+    /// Whether it matters in which sockets and cores the free CPUs and GPUs are.
+    pub fn depends_on_topology(&self) -> bool {
+        self.is_bound && self.request.is_particular_about_cpus()
+            || self.request.gpus.as_ref().is_some_and(|gpus| gpus.per_socket.is_some())
+    }
+
+    pub fn gpu_demand(&self, cluster: &Cluster<'_>, instance: usize) -> Option<&Demand> {
+        self.demands_on(cluster, instance).find(|demand| Some(demand.consumable) == cluster.gpu)
+    }
+
+    /// The GPUs that follow from so many slots in an instance.
+    pub fn demanded_gpus(
+        &self,
+        cluster: &Cluster<'_>,
+        instance: usize,
+        slots: u32,
+        is_first_host: bool,
+    ) -> u64 {
+        self.gpu_demand(cluster, instance).map_or(0, |demand| demand.amount(slots, is_first_host))
     }
 
     /// The demands that count in an instance.
@@ -224,8 +324,13 @@ impl<'a> Need<'a> {
     }
 }
 
-fn demands(cluster: &Cluster<'_>, request: &Request) -> Vec<Demand> {
+fn demands(cluster: &Cluster<'_>, request: &Request, takes_all_gpus: bool) -> Vec<Demand> {
+    let gpus =
+        request.gpus.as_ref().zip(cluster.gpu).map(|(asked, gpu)| Demand::of_gpus(request, asked, gpu));
     let others = cluster.consumables.iter().enumerate().filter_map(|(consumable, known)| {
+        if gpus.is_some() && Some(consumable) == cluster.gpu {
+            return gpus;
+        }
         let resource = cluster.world.settings.resources.get(known.name)?;
         let asked = request.amount(known.name);
         let mut demand = Demand { consumable, is_default: asked.is_none(), ..Demand::default() };
@@ -238,11 +343,21 @@ fn demands(cluster: &Cluster<'_>, request: &Request) -> Vec<Demand> {
         Some(demand)
     });
     let mut memory = Demand::of_memory(request, &RESERVE_MEMORY);
+    if let Some((gpus, bytes)) = gpus.zip(request.gpus.as_ref().and_then(|asked| asked.bytes_per_gpu)) {
+        let per_slot = gpus.per_slot.saturating_mul(bytes);
+        memory = Demand { consumable: 0, per_slot, per_host: gpus.per_host.saturating_mul(bytes), ..gpus };
+    }
     if request.image().is_some() && memory.amount(1, true) == 0 {
         memory.per_host = DEFAULT_MEMORY.bytes();
     }
     let all = [memory].into_iter().chain(others);
-    all.filter(|demand| demand.amount(1, true) > 0).collect()
+    let mut demands: Vec<Demand> = all.filter(|demand| demand.amount(1, true) > 0).collect();
+    // The quota sets watch only what has a demand.
+    let lacks = |gpu: &usize| takes_all_gpus && demands.iter().all(|demand| demand.consumable != *gpu);
+    if let Some(consumable) = cluster.gpu.filter(lacks) {
+        demands.push(Demand { consumable, is_default: true, ..Demand::default() });
+    }
+    demands
 }
 
 fn rule(request: &Request, environment: Option<&ParallelEnvironment>) -> AllocationRule {
@@ -302,7 +417,15 @@ fn environments<'a>(
                 .is_some_and(|(limit, asked)| !covers(&Value::Amount(limit), asked))
         };
         if LIMIT_MEMORY.contains(&name.as_str()) {
+            let most = limit
+                .amount()
+                .filter(|limit| *limit > 0)
+                .map(|limit| limit.saturating_mul(request.slots().1.into()));
+            let bytes = request.gpus.as_ref().and_then(|gpus| gpus.bytes_per_gpu);
             RESERVE_MEMORY.iter().any(exceeds)
+                || most
+                    .zip(bytes)
+                    .is_some_and(|(most, bytes)| bytes.saturating_mul(request.least_gpus()) > most)
         } else {
             exceeds(&name.as_str())
         }

@@ -1,6 +1,6 @@
 //! The order in which waiting jobs get their turn.
 //!
-//! `priority = weight_priority * (p + 1024) / 2048 + weight_ticket * tickets / most tickets`
+//! `priority = weight_priority * (p + 1024) / 2048 + weight_ticket * tickets / most tickets + weight_qos * q / highest q`
 //!
 //! Each user and each project with jobs gets a part of the functional and of the fair-share tickets. A job gets its
 //! user's and its project's parts, each divided by `2 * slots in use + 1`. This is the Sainte-Laguë method, which rounds
@@ -59,11 +59,14 @@ struct Tickets<'a> {
     world: World<'a>,
     standings: BTreeMap<Account<'a>, Standing>,
     most: f64,
+    /// The highest priority of a QOS.
+    highest_qos: u32,
 }
 
 impl<'a> Tickets<'a> {
     fn new(world: World<'a>) -> Tickets<'a> {
-        let mut tickets = Tickets { world, standings: BTreeMap::new(), most: 0.0 };
+        let highest_qos = world.settings.qos.values().map(|qos| qos.priority).max().unwrap_or(0);
+        let mut tickets = Tickets { world, standings: BTreeMap::new(), most: 0.0, highest_qos };
         if !world.settings.policy.has_tickets() {
             return tickets;
         }
@@ -137,7 +140,12 @@ impl<'a> Tickets<'a> {
             most => (functional + fair_share) / most,
         };
         let own = f64::from(job.new.priority + 1024) / 2048.0;
-        let priority = policy.weight_priority * own + policy.weight_ticket * normalized;
+        let qos = match self.highest_qos {
+            0 => 0.0,
+            highest => f64::from(self.world.settings.qos_of(&job.new).priority) / f64::from(highest),
+        };
+        let priority =
+            policy.weight_priority * own + policy.weight_ticket * normalized + policy.weight_qos * qos;
         Rank { priority, normalized, functional, fair_share }
     }
 }
@@ -178,6 +186,8 @@ fn parts(weights: impl Iterator<Item = f64> + Clone) -> Vec<f64> {
 /// Orders the holders by their next jobs. The largest goes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Key {
+    /// Otherwise a job that it has evicted could start again in its place.
+    has_preempted: bool,
     /// The bits of a float that is not negative sort as the float does.
     priority: u64,
     reserved: bool,
@@ -187,7 +197,7 @@ struct Key {
     holder: usize,
 }
 
-/// The waiting jobs of one user and project, or one job with a reservation.
+/// The waiting jobs of one user, project and QOS, or one job with a reservation.
 struct Holder<'a> {
     jobs: Peekable<Box<dyn Iterator<Item = &'a Job> + 'a>>,
     examined: usize,
@@ -227,6 +237,7 @@ impl<'a> Order<'a> {
         let job = *self.holders[holder].jobs.peek()?;
         let standing = self.tickets.standings.get(&Account::User(job.new.uid));
         Some(Key {
+            has_preempted: job.preemptions > 0,
             priority: self.tickets.rank(job).priority.to_bits(),
             reserved: job.reserved,
             last_served_ms: Reverse(standing.map_or(0, |standing| standing.last_served_ms)),

@@ -4,14 +4,16 @@ use std::cmp::Reverse;
 
 use files::host_list;
 
-use super::cluster::Cluster;
+use super::cluster::{Closure, Cluster};
+use super::divide::{self, Division, Extent};
 use super::load::{Load, end_ms};
 use super::need::{Candidate, Choice, Need, Obstacle, duration_s};
+use super::qos::{Allowance, Amounts, has_limits};
 use super::quota::Quota;
 use super::quota_sets::Budget;
 use super::reserve::Reservation;
+use super::units::{Owners, Stock};
 use crate::NewJob;
-use crate::config::maintenance::Window;
 use crate::config::queues::AllocationRule;
 
 /// What a job has to fit into.
@@ -27,18 +29,93 @@ pub(super) struct Bounds<'a> {
 #[derive(Debug)]
 pub(super) struct Placement {
     pub choice: usize,
-    /// Instances with their slots. There is at least one.
-    pub shares: Vec<(usize, u32)>,
+    /// There is at least one.
+    pub parts: Vec<Part>,
+}
+
+/// What a job gets in one instance.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Part {
+    pub instance: usize,
+    pub slots: u32,
+    /// It gets its demand of GPUs if that is more.
+    pub gpus: u64,
+}
+
+impl<'a> Bounds<'a> {
+    /// The CPUs and GPUs of a host for a job that ends at `end_ms`.
+    pub fn stock(&self, cluster: &'a Cluster<'a>, site: usize, end_ms: i64) -> Stock<'a> {
+        let mut promised = Owners::default();
+        for reservation in
+            self.reservations.iter().filter(|own| own.is_exact && own.load_before(end_ms).is_some())
+        {
+            reservation.holding.units_on(site).for_each(|units| promised.count(units, 1));
+        }
+        Stock { site: &cluster.sites[site], owners: self.load.owners(site), promised }
+    }
 }
 
 /// The slots that an instance can give to the job.
 #[derive(Debug, Clone, Copy)]
-struct Offer {
-    candidate: Candidate,
-    seq_no: u32,
-    slots: u32,
+pub(super) struct Offer {
+    pub candidate: Candidate,
+    pub seq_no: u32,
+    pub slots: u32,
+    /// Only for a job that [has extra GPUs](Need::has_extra_gpus).
+    pub gpus: u64,
     /// The slots of its host that nothing uses, not even a job that would be suspended.
     idle: i64,
+}
+
+fn left_in(cluster: &Cluster<'_>, load: &Load, instance: usize, consumable: usize) -> u64 {
+    let amounts = [
+        load.left_on_host(cluster, cluster.instances[instance].site, consumable),
+        load.left_in_queue(cluster, instance, consumable),
+        load.left_in_cluster(cluster, consumable),
+    ];
+    amounts.into_iter().flatten().min().unwrap_or(0)
+}
+
+/// The most GPUs that the amounts of one load leave a job in an instance.
+fn gpu_room(cluster: &Cluster<'_>, need: &Need<'_>, load: &Load, instance: usize) -> u64 {
+    // An exclusive job gets the GPUs of its hosts, and not those that only the cluster or a queue counts.
+    let has_some = need.total_gpus.is_some() || cluster.site_of(instance).gpu_count.is_some();
+    let by_memory = left_in(cluster, load, instance, 0).checked_div(need.bytes_per_gpu()).unwrap_or(u64::MAX);
+    cluster.gpu.filter(|_| has_some).map_or(0, |gpu| left_in(cluster, load, instance, gpu).min(by_memory))
+}
+
+/// Lowers an offer of `slots` to what the free CPUs and GPUs themselves allow.
+///
+/// # Errors
+/// What leaves it with fewer than `least`.
+pub(super) fn within_units<'a>(
+    cluster: &Cluster<'a>,
+    need: &Need<'_>,
+    stock: &Stock<'_>,
+    instance: usize,
+    mut slots: u32,
+    least: u32,
+) -> Result<u32, Obstacle<'a>> {
+    if let Some(demand) = need.gpu_demand(cluster, instance) {
+        let free = stock.free_gpus(need.gpu_kind(), demand.amount(slots, true));
+        slots = free.map_or(slots, |free| slots.min(demand.slots_within(free)));
+        if slots < least {
+            return Err(Obstacle::Plain("it has too few free GPUs of the requested type"));
+        }
+    }
+    if !need.depends_on_topology() {
+        return Ok(slots);
+    }
+    let of_total = need.total_gpus.and_then(|total| stock.free_gpus(need.gpu_kind(), total)).unwrap_or(0);
+    let fits = |slots: u32| {
+        stock.choose(need, slots, need.demanded_gpus(cluster, instance, slots, true).max(of_total)).is_some()
+    };
+    if fits(slots) {
+        return Ok(slots);
+    }
+    let sizes: Vec<u32> = (least..slots).step_by(need.multiple as usize).collect();
+    let fitting = sizes[..sizes.partition_point(|slots| fits(*slots))].last();
+    fitting.copied().ok_or(Obstacle::Plain("its free cores and GPUs do not lie as the job requests"))
 }
 
 /// The most slots that a job can get in an instance under one load.
@@ -60,12 +137,7 @@ pub(super) fn room<'a>(
         return Err(Obstacle::Plain("other jobs run on the host"));
     }
     for demand in need.demands_on(cluster, instance) {
-        let amounts = [
-            load.left_on_host(cluster, site, demand.consumable),
-            load.left_in_queue(cluster, instance, demand.consumable),
-            load.left_in_cluster(cluster, demand.consumable),
-        ];
-        let left = amounts.into_iter().flatten().min().unwrap_or(0);
+        let left = left_in(cluster, load, instance, demand.consumable);
         let name = cluster.consumables[demand.consumable].name;
         slots = enough(slots.min(demand.slots_within(left)), Obstacle::Short(name))?;
     }
@@ -73,20 +145,23 @@ pub(super) fn room<'a>(
     enough(slots.min(within), Obstacle::Plain("its mem_free is below the request"))
 }
 
-/// The maintenance window that keeps a job from starting in an instance now.
-pub(super) fn window_in_the_way<'a>(
+/// The maintenance window or the reservation that keeps a job from starting in an instance now.
+pub(super) fn closure_in_the_way<'a>(
     cluster: &Cluster<'a>,
-    new: &NewJob,
+    need: &Need<'_>,
     choice: &Choice<'_>,
     instance: usize,
-) -> Option<&'a Window> {
-    cluster.site_of(instance).windows.first()?;
+) -> Option<Closure<'a>> {
+    let site = cluster.site_of(instance);
+    if site.windows.is_empty() && site.bookings.is_empty() {
+        return None;
+    }
     // A job on several hosts has the time limit of its first one, which may be any of them.
     let duration_s = match choice.rule {
-        AllocationRule::OneHost => duration_s(&new.request, cluster.queue_of(instance)),
+        AllocationRule::OneHost => need.terms.shorten(duration_s(need.request, cluster.queue_of(instance))),
         _ => choice.duration_s,
     };
-    cluster.window_within(instance, cluster.world.now_ms, duration_s)
+    cluster.closure_within(instance, cluster.world.now_ms, duration_s, need.terms.booking)
 }
 
 /// The fewest slots that are of use on one host.
@@ -101,8 +176,55 @@ pub(super) fn least_per_host(need: &Need<'_>, choice: &Choice<'_>) -> u32 {
 /// The best place for a job: most soft requests met, then the lowest `seq_no`, then a queue that yields to none, then
 /// most slots, then the emptiest host.
 pub(super) fn place(cluster: &Cluster<'_>, need: &Need<'_>, bounds: &Bounds<'_>) -> Option<Placement> {
+    let allowance = allowance(need, bounds);
+    if allowance.exceeded(|| Amounts::least(need.request)).is_some() {
+        return None;
+    }
+    place_within(cluster, need, bounds, &allowance)
+}
+
+fn allowance<'a>(need: &Need<'_>, bounds: &Bounds<'a>) -> Allowance<'a> {
+    let qos = need.terms.qos;
+    if has_limits(qos) { bounds.quota.qos.allowance(qos, bounds.new) } else { Allowance::default() }
+}
+
+/// The limit of its QOS that keeps a job from starting, in Slurm's word.
+pub(super) fn qos_obstacle(
+    cluster: &Cluster<'_>,
+    need: &Need<'_>,
+    bounds: &Bounds<'_>,
+) -> Option<&'static str> {
+    let allowance = has_limits(need.terms.qos).then(|| allowance(need, bounds))?;
+    allowance.exceeded(|| Amounts::least(need.request)).or_else(|| {
+        let unlimited = place_within(cluster, need, bounds, &Allowance::default())?;
+        let reason =
+            allowance.exceeded(|| Amounts::of(cluster.world, &bounds.outline(cluster, need, &unlimited)));
+        reason.filter(|_| place(cluster, need, bounds).is_none())
+    })
+}
+
+fn placement(choice: usize, shares: &[Offer]) -> Placement {
+    let part =
+        |offer: &Offer| Part { instance: offer.candidate.instance, slots: offer.slots, gpus: offer.gpus };
+    Placement { choice, parts: shares.iter().map(part).collect() }
+}
+
+fn place_within(
+    cluster: &Cluster<'_>,
+    need: &Need<'_>,
+    bounds: &Bounds<'_>,
+    allowance: &Allowance<'_>,
+) -> Option<Placement> {
     let placed = need.choices.iter().enumerate().filter_map(|(index, choice)| {
-        let shares = place_in(cluster, need, choice, bounds)?;
+        let shares = place_in(cluster, need, choice, bounds, allowance)?;
+        let amounts =
+            || Amounts::of(cluster.world, &bounds.outline(cluster, need, &placement(index, &shares)));
+        if allowance.exceeded(amounts).is_some() {
+            return None;
+        }
+        if need.depends_on_topology() {
+            bounds.allocate(cluster, need, &placement(index, &shares))?;
+        }
         let (first, total) = (shares.first()?, shares.iter().map(|offer| offer.slots).sum::<u32>());
         let yields = !cluster.instances[first.candidate.instance].above.is_empty();
         Some((
@@ -115,10 +237,7 @@ pub(super) fn place(cluster: &Cluster<'_>, need: &Need<'_>, bounds: &Bounds<'_>)
     if bounds.new.slurm.is_some() && shares.len() > 1 {
         shares = by_name(cluster, need, &need.choices[choice], bounds, &shares).unwrap_or(shares);
     }
-    Some(Placement {
-        choice,
-        shares: shares.iter().map(|offer| (offer.candidate.instance, offer.slots)).collect(),
-    })
+    Some(placement(choice, &shares))
 }
 
 /// The same shares in the order of their hosts' names, as Slurm has them. `None` if the first of those cannot run the
@@ -144,6 +263,7 @@ fn place_in(
     need: &Need<'_>,
     choice: &Choice<'_>,
     bounds: &Bounds<'_>,
+    allowance: &Allowance<'_>,
 ) -> Option<Vec<Offer>> {
     let end_ms = end_ms(cluster.world.now_ms, choice.duration_s);
     let later = bounds
@@ -154,7 +274,8 @@ fn place_in(
     let left = |consumable| loads.clone().filter_map(|load| load.left_in_cluster(cluster, consumable)).min();
     let within_totals =
         need.demands.iter().filter_map(|demand| Some(demand.slots_within(left(demand.consumable)?)));
-    let max = within_totals.fold(need.max.min(bounds.quota.slots_left(bounds.new, choice)), u32::min);
+    let allowed = bounds.quota.slots_left(bounds.new, choice).min(allowance.slots());
+    let max = within_totals.fold(need.max.min(allowed), u32::min);
     if max < need.min {
         return None;
     }
@@ -165,24 +286,42 @@ fn place_in(
         .flat_map(|(reservation, load)| reservation.sites().map(move |site| (site, load)))
         .collect();
     reserved.sort_unstable_by_key(|(site, _)| *site);
+    let looks_at_units = need.depends_on_topology()
+        || need.demands.iter().any(|demand| Some(demand.consumable) == cluster.gpu);
     let offers = choice.candidates.iter().filter_map(|candidate| {
         let room = |slots: u32, load: &Load| {
             Some(slots.min(room(cluster, need, load, candidate.instance, least).ok()?))
         };
         let (now, here) = (room(max, bounds.load)?, cluster.instances[candidate.instance].site);
-        if window_in_the_way(cluster, bounds.new, choice, candidate.instance).is_some() {
+        let site = cluster.site_of(candidate.instance);
+        if closure_in_the_way(cluster, need, choice, candidate.instance).is_some()
+            || !allowance.admits(site.name)
+        {
             return None;
         }
         let own = reserved[reserved.partition_point(|(site, _)| *site < here)..]
             .iter()
             .take_while(|(site, _)| *site == here);
-        let slots = own.map(|(_, load)| *load).try_fold(now, room)?;
-        let site = cluster.site_of(candidate.instance);
+        let own = own.map(|(_, load)| *load);
+        let mut slots = own.clone().try_fold(now, room)?;
+        let mut gpus = 0;
+        if looks_at_units {
+            let stock = bounds.stock(cluster, here, end_ms);
+            slots = within_units(cluster, need, &stock, candidate.instance, slots, least).ok()?;
+            if need.has_extra_gpus() {
+                let rooms =
+                    own.chain([bounds.load]).map(|load| gpu_room(cluster, need, load, candidate.instance));
+                let most = rooms.min().unwrap_or(0);
+                let kind = need.gpu_kind().filter(|_| need.total_gpus.is_some());
+                gpus = stock.free_gpus(kind, most).unwrap_or(most);
+            }
+        }
         let busy: i64 = site.instances.iter().map(|instance| i64::from(bounds.load.used(*instance))).sum();
         Some(Offer {
             candidate: *candidate,
             seq_no: cluster.queue_of(candidate.instance).seq_no,
             slots,
+            gpus,
             idle: i64::from(site.slots) - busy,
         })
     });
@@ -193,25 +332,39 @@ fn place_in(
         let slots = offer.slots.min(budget.more(offer.candidate.instance, 0, true));
         (slots >= least).then_some(Offer { slots, ..offer })
     };
-    if choice.rule == AllocationRule::OneHost {
+    // A consumable that is counted for each host limits the number of hosts.
+    let by_totals =
+        need.demands.iter().filter_map(|demand| left(demand.consumable)?.checked_div(demand.per_host));
+    let hosts = by_totals.filter_map(|hosts| usize::try_from(hosts).ok()).fold(allowance.hosts(), usize::min);
+    let extent = Extent { slots: max, hosts, gpus: cluster.gpu.and_then(left).unwrap_or(u64::MAX) };
+    let division = Division { cluster, need, choice, bounds, extent };
+    let confirm = |shares: Vec<Offer>| {
+        if need.takes_all_gpus || need.request.gpus.is_some() {
+            division.confirm(shares)
+        } else {
+            Some(shares)
+        }
+    };
+    let is_uneven = divide::is_needed(need, choice);
+    if choice.rule == AllocationRule::OneHost && !is_uneven {
         // Matching the rules takes time, and can only make an offer worse.
         let best =
             offers.filter(|offer| offer.candidate.may_lead).fold(None, |best: Option<Offer>, offer| {
                 let is_better = |offer: &Offer| best.is_none_or(|best| preference(offer) < preference(&best));
                 Some(offer).filter(is_better).and_then(&mut within_quotas).filter(is_better).or(best)
             });
-        return best.map(|offer| vec![offer]);
+        return confirm(vec![best?]);
     }
     let mut offers: Vec<Offer> = offers.filter_map(within_quotas).collect();
     offers.sort_by_key(preference);
+    if is_uneven {
+        return division.divide(offers);
+    }
     let leader = offers.iter().position(|offer| offer.candidate.may_lead)?;
     offers[..=leader].rotate_right(1);
-    // A consumable that is counted for each host limits the number of hosts.
-    let hosts =
-        need.demands.iter().filter_map(|demand| left(demand.consumable)?.checked_div(demand.per_host)).min();
-    offers.truncate(hosts.and_then(|hosts| usize::try_from(hosts).ok()).unwrap_or(usize::MAX));
+    offers.truncate(hosts);
     let shares = spread(choice.rule, offers, least, max, &mut budget);
-    (shares.iter().map(|offer| offer.slots).sum::<u32>() >= need.min).then_some(shares)
+    (shares.iter().map(|offer| offer.slots).sum::<u32>() >= need.min).then_some(shares).and_then(confirm)
 }
 
 /// Takes up to `max` slots from the offers, in portions of `unit`.

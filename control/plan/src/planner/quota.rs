@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use super::World;
 use super::need::Choice;
+use super::qos::Tallies;
 use super::quota_sets::Counters;
 use crate::config::settings::Settings;
 use crate::{Allocation, NewJob};
@@ -23,6 +24,7 @@ pub(super) struct Quota<'a> {
     environments: BTreeMap<String, u32>,
     /// Those of the resource quota sets.
     pub counters: Counters,
+    pub qos: Tallies,
 }
 
 impl<'a> Quota<'a> {
@@ -32,11 +34,13 @@ impl<'a> Quota<'a> {
             users: BTreeMap::new(),
             environments: BTreeMap::new(),
             counters: Counters::default(),
+            qos: Tallies::new(settings),
         }
     }
 
     pub fn add(&mut self, world: World<'_>, new: &NewJob, allocation: &Allocation) {
         self.counters.add(world, new, allocation);
+        self.qos.add(world, new, allocation);
         let (user, slots) = (self.users.entry(new.uid).or_default(), allocation.slots());
         user.runs += 1;
         user.slots += slots;

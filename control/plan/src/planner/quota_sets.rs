@@ -210,6 +210,29 @@ impl<'a> Budget<'a> {
         }
     }
 
+    /// The places in `gauges` of the limits of a consumable in an instance.
+    fn gauges_for(&mut self, instance: usize, consumable: usize) -> Vec<usize> {
+        let mut places = self.gauges_of(instance);
+        places.retain(|place| {
+            let Gauge { limit, demand, .. } = &self.gauges[*place];
+            matches!(limit.measure, Measure::Memory | Measure::Consumable) && demand.consumable == consumable
+        });
+        places
+    }
+
+    /// What is left of a consumable in an instance.
+    pub fn left_of(&mut self, instance: usize, consumable: usize) -> u64 {
+        let places = self.gauges_for(instance, consumable);
+        places.iter().map(|place| self.gauges[*place].left).min().unwrap_or(u64::MAX)
+    }
+
+    /// Notes that an instance gives an amount beyond the job's demand.
+    pub fn spend(&mut self, instance: usize, consumable: usize, amount: u64) {
+        for place in self.gauges_for(instance, consumable) {
+            self.gauges[place].left = self.gauges[place].left.saturating_sub(amount);
+        }
+    }
+
     /// The limit that leaves the fewest slots in an instance: their number, and the limit in words.
     pub fn tightest(&mut self, instance: usize) -> Option<(u32, String)> {
         let places = self.gauges_of(instance);

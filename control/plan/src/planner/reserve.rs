@@ -7,7 +7,7 @@
 use super::Pass;
 use super::load::{Holding, Load, NEVER};
 use super::need::Need;
-use super::place::{self, Bounds};
+use super::place::{self, Bounds, Part};
 use crate::{Job, JobId, Record};
 
 #[derive(Debug)]
@@ -15,8 +15,10 @@ pub(super) struct Reservation {
     pub job: JobId,
     /// `NEVER` if the job waits for a run without a time limit.
     pub start_ms: i64,
-    load: Load,
-    holding: Holding,
+    pub load: Load,
+    pub holding: Holding,
+    /// The job needs the very CPUs and GPUs of `holding`, and not only so many.
+    pub is_exact: bool,
 }
 
 impl Reservation {
@@ -36,12 +38,33 @@ impl Reservation {
     }
 }
 
+/// Takes the fewest of the first holdings out of a load after which something `fits`, or all. Returns their number.
+pub(super) fn end_fewest(load: &mut Load, ending: &[&Holding], fits: impl Fn(&Load) -> bool) -> usize {
+    let mut ended = 0;
+    let mut let_end = |load: &mut Load, count: usize| {
+        ending[ended.min(count)..count].iter().for_each(|holding| load.remove(holding));
+        ending[count.min(ended)..ended].iter().for_each(|holding| load.add(holding));
+        ended = count;
+    };
+    let mut low = 0;
+    let mut high = ending.len();
+    while low < high {
+        // Usually few have to end, and each one that is taken out costs time.
+        let middle = low.midpoint(high).min(2 * low);
+        let_end(load, middle);
+        if fits(load) { high = middle } else { low = middle + 1 }
+    }
+    let_end(load, low);
+    low
+}
+
 impl Pass<'_> {
     /// Reserves resources for a job that does not fit now, if a later job could take them away.
     pub(super) fn reserve(&mut self, job: &Job, need: &Need<'_>) {
         let policy = &self.cluster.world.settings.policy;
         let mut candidates = need.choices.iter().flat_map(|choice| choice.candidates.iter());
-        if self.reservations.len() >= policy.reservations
+        let for_preemptions = self.outlook.as_ref().map_or(0, |outlook| outlook.arrivals);
+        if self.reservations.len() - for_preemptions >= policy.reservations
             || job.new.request.no_reservation
             || job.new.request.interactive
             || !candidates.any(|candidate| self.load.free_slots(self.cluster, candidate.instance).is_ok())
@@ -56,7 +79,7 @@ impl Pass<'_> {
         }
     }
 
-    fn find_reservation(&self, job: &Job, need: &Need<'_>) -> Option<Reservation> {
+    pub(super) fn find_reservation(&self, job: &Job, need: &Need<'_>) -> Option<Reservation> {
         let place = |load: &Load| {
             place::place(self.cluster, need, &Bounds { load, reservations: &[], ..self.bounds(&job.new) })
         };
@@ -67,32 +90,21 @@ impl Pass<'_> {
         let mut ending: Vec<&Holding> = self.holdings.iter().chain(earlier).collect();
         ending.sort_by_key(|holding| holding.ending_order());
 
-        let mut ended = 0;
-        let mut let_end = |load: &mut Load, count: usize| {
-            ending[ended.min(count)..count].iter().for_each(|holding| load.remove(holding));
-            ending[count.min(ended)..ended].iter().for_each(|holding| load.add(holding));
-            ended = count;
-        };
-        let (mut low, mut high) = (0, ending.len());
-        while low < high {
-            // Usually few have to end, and each one that is taken out costs time.
-            let middle = low.midpoint(high).min(2 * low);
-            let_end(&mut load, middle);
-            if place(&load).is_some() { high = middle } else { low = middle + 1 }
-        }
-        let_end(&mut load, low);
+        let count = end_fewest(&mut load, &ending, |load| place(load).is_some());
         let placement = place(&load)?;
-        let allocation = self.allocation(&job.new, need, &placement);
-        let start_ms = ending[..low].last().map_or(self.cluster.world.now_ms, |last| last.end_ms);
+        let is_exact = need.gpu_kind().is_some() || need.depends_on_topology();
+        let bounds = Bounds { load: &load, reservations: &[], ..self.bounds(&job.new) };
+        let allocation = bounds.allocate(self.cluster, need, &placement)?;
+        let start_ms = ending[..count].last().map_or(self.cluster.world.now_ms, |last| last.end_ms);
         // Slots would stay idle for a job that could not start then.
-        let mut instances = placement.shares.iter().map(|(instance, _)| *instance);
-        if instances
-            .any(|instance| self.cluster.window_within(instance, start_ms, allocation.duration_s).is_some())
-        {
+        let closure = |part: &Part| {
+            self.cluster.closure_within(part.instance, start_ms, allocation.duration_s, need.terms.booking)
+        };
+        if placement.parts.iter().any(|part| closure(part).is_some()) {
             return None;
         }
         let holding = Holding::new(self.cluster, &allocation, start_ms);
         load.add(&holding);
-        Some(Reservation { job: job.new.id, start_ms, load, holding })
+        Some(Reservation { job: job.new.id, start_ms, load, holding, is_exact })
     }
 }

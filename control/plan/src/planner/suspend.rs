@@ -14,6 +14,7 @@ struct Part<'a> {
     run: &'a Run,
     instance: usize,
     slots: u32,
+    cpus: &'a [u32],
 }
 
 /// The changes that bring the runs into line with the state of their queues and hosts.
@@ -30,7 +31,7 @@ pub fn interventions(world: World<'_>) -> Vec<Record> {
     for (key, run) in world.queue.runs() {
         for share in &run.allocation.shares {
             let (Some(site), Some(instance)) = cluster.locate(&share.host, &share.queue) else { continue };
-            by_site[site].push(Part { key, run, instance, slots: share.slots });
+            by_site[site].push(Part { key, run, instance, slots: share.slots, cpus: &share.cpus });
             causes.extend(cause_in(&cluster, instance, run).map(|cause| (key, cause)));
             drained.extend(cluster.instances[instance].state.disabled.then_some(key));
         }
@@ -77,12 +78,22 @@ fn yielding(cluster: &Cluster<'_>, site: usize, mut parts: Vec<Part<'_>>) -> Vec
     let is_over_threshold = |part: &Part<'_>| {
         above(part).iter().any(|(upper, threshold)| busy.get(upper).is_some_and(|slots| slots >= threshold))
     };
+    // Stopping another run in its place would leave two on one CPU, and another CPU idle.
+    let has_lost_a_cpu = |part: &Part<'_>| {
+        let is_above = |other: &&Part<'_>| above(part).iter().any(|(upper, _)| *upper == other.instance);
+        let mut theirs = parts.iter().filter(is_above).flat_map(|other| other.cpus);
+        cluster.sites[site].slots <= cluster.sites[site].cpu_count()
+            && theirs.any(|cpu| part.cpus.contains(cpu))
+    };
+    let displaced: BTreeSet<RunKey> =
+        parts.iter().filter(|part| has_lost_a_cpu(part)).map(|part| part.key).collect();
+    let must_yield = |part: &Part<'_>| is_over_threshold(part) || displaced.contains(&part.key);
     let is_exclusive = parts.iter().any(|part| part.run.allocation.exclusive);
     let mut running: u32 = busy.values().sum();
     // Those that must yield come first, then the lowest queue, then what has yielded already, then the newest job.
     parts.sort_by_key(|part| {
         let has_yielded = part.run.evicting || part.run.suspension.is_some();
-        Reverse((is_over_threshold(part), above(part).len(), has_yielded, part.key))
+        Reverse((must_yield(part), above(part).len(), has_yielded, part.key))
     });
     let (mut yielding, mut unsuspended) = (Vec::new(), busy.clone());
     for part in parts.iter().filter(|part| above(part).iter().any(|(upper, _)| busy.contains_key(upper))) {
@@ -91,7 +102,7 @@ fn yielding(cluster: &Cluster<'_>, site: usize, mut parts: Vec<Part<'_>>) -> Vec
             let slots: u32 = tree.filter_map(|member| unsuspended.get(member)).sum();
             cluster.queue_of(*upper).subordinate_slots.is_some_and(|most| slots > most)
         });
-        if is_over_threshold(part) || is_exclusive || is_crowded || running > cluster.sites[site].slots {
+        if must_yield(part) || is_exclusive || is_crowded || running > cluster.sites[site].slots {
             unsuspended.entry(part.instance).and_modify(|slots| *slots -= part.slots);
             running -= part.slots;
             yielding.push(part.key);

@@ -7,8 +7,10 @@ use std::sync::Arc;
 use crate::config::hosts::ARCH;
 use crate::config::settings::Settings;
 use crate::config::testing::parse;
+use crate::constraint::Constraint;
+use crate::hardware::{Cpu, Topology};
 use crate::planner::{self, Groups, Host, World};
-use crate::request::Parallel;
+use crate::request::{Binding, HostCount, Parallel};
 use crate::{
     Actor, Command, Effect, Exit, JobId, NewJob, Queue, Record, Refusal, Request, RunKey, TaskRange,
 };
@@ -79,7 +81,7 @@ impl Bench {
     }
 
     /// The next job of the user `u0`, `u1` and so on. `asks` has words such as `h_rt=60`, `-q=NAME`, `-P=NAME` and
-    /// `-pe=NAME:SLOTS`.
+    /// `-pe=NAME:SLOTS`. A word that begins with `--` is one of Slurm's options, and makes it a Slurm job.
     pub fn job(&self, user: u32, asks: &str) -> NewJob {
         let mut request = Request::default();
         for (key, value) in asks.split_whitespace().map(|word| word.split_once('=').unwrap()) {
@@ -90,11 +92,22 @@ impl Bench {
                     let (min, max) = slots.split_once('-').unwrap_or((slots, slots));
                     request.parallel = Some(Parallel::new(name, min.parse().unwrap(), max.parse().unwrap()));
                 }
+                ("-binding", _) => {
+                    request.cores.binding = Some(Binding::parse(&value.replace('+', " ")).unwrap())
+                }
+                ("-C", _) => request.any_of = Some(Constraint::parse(value).unwrap()),
+                _ if key.starts_with("--") => set_slurm_option(&mut request, &key[2..], value),
                 _ => request.hard.extend([self.settings.parse_request(key, value).unwrap()]),
             }
         }
         let new = job(self.queue.accepted.first_gap(1), 1000 + user, &format!("u{user}"));
-        NewJob { request: Arc::new(request), ..new }
+        let is_slurm = asks.contains("--");
+        NewJob {
+            request: Arc::new(request),
+            slurm: is_slurm.then(Box::default),
+            rerun: is_slurm.then_some(true),
+            ..new
+        }
     }
 
     /// Submits [`Bench::job`].
@@ -145,6 +158,49 @@ impl Bench {
     pub fn why(&self, job: JobId) -> String {
         planner::explain(self.world(), &self.queue.jobs[&job], |ms| ms.to_string()).join("; ")
     }
+}
+
+fn set_slurm_option(request: &mut Request, name: &str, value: &str) {
+    let number = value.parse().ok();
+    match name {
+        "qos" => request.qos = Some(value.into()),
+        "reservation" => request.reservation = Some(value.into()),
+        "tmp" => request.tmp_bytes = value.parse().unwrap(),
+        "nodes" => {
+            let (min, max) = value.split_once('-').unwrap_or((value, value));
+            request.hosts = Some(HostCount { min: min.parse().unwrap(), max: max.parse().unwrap() });
+        }
+        "cpus-per-task" => request.parallel.as_mut().unwrap().multiple = value.parse().unwrap(),
+        "slots-per-node" => request.parallel.as_mut().unwrap().per_host = number,
+        "sockets" => request.cores.sockets_per_host = number,
+        "threads" => request.cores.threads_per_core = number,
+        "ntasks-per-socket" => request.cores.tasks_per_socket = number,
+        "ntasks-per-core" => request.cores.tasks_per_core = number,
+        _ => {
+            let gpus = request.gpus.get_or_insert_default();
+            match name {
+                "type" => gpus.kind = Some(value.into()),
+                "gpus" => gpus.total = number,
+                "gres" => gpus.per_host = number,
+                "gpus-per-socket" => gpus.per_socket = number,
+                "gpus-per-task" => gpus.per_task = number,
+                "ntasks-per-gpu" => gpus.tasks_per_gpu = number,
+                "cpus-per-gpu" => gpus.cpus_per_gpu = number,
+                "mem-per-gpu" => gpus.bytes_per_gpu = value.parse().ok(),
+                "near" => gpus.must_be_near = true,
+                _ => panic!("there is no option --{name}"),
+            }
+        }
+    }
+}
+
+/// CPUs with one NUMA node for each socket. The threads of a core have adjacent numbers.
+pub fn topology(sockets: u32, cores_per_socket: u32, threads_per_core: u32) -> Topology {
+    let cpu = |id: u32| {
+        let core = id / threads_per_core;
+        Cpu { id, core, socket: core / cores_per_socket, node: core / cores_per_socket }
+    };
+    Topology::new(&Vec::from_iter((0..sockets * cores_per_socket * threads_per_core).map(cpu)))
 }
 
 /// A job without requests.

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use super::cluster::Cluster;
 use super::explain::some_of;
 use super::need::{Need, Obstacle};
-use super::place::{Placement, room};
+use super::place::{Part, Placement, room};
+use super::terms::Terms;
 use super::{Pass, World};
 use crate::config::machines::Placement as Policy;
 use crate::{Allocation, NewJob};
@@ -45,7 +46,8 @@ pub struct Applicant<'a> {
     pub fitness: &'a BTreeMap<String, Fitness>,
 }
 
-/// Chooses a host. A VM is never suspended, so it goes neither to a workstation nor into a subordinate queue.
+/// Chooses a host. A VM is never suspended, so it goes neither to a workstation nor into a subordinate queue. It
+/// has no end, so it stays off hosts with a reservation.
 ///
 /// # Errors
 /// Why no host fits.
@@ -63,7 +65,7 @@ pub fn place_vm(world: World<'_>, vm: Applicant<'_>) -> Result<Allocation, Strin
                 .push(world.settings.queues[queue].name.clone() + &host);
         }
     };
-    let need = Need::explained(&cluster, vm.job, &mut Default::default(), &mut note);
+    let need = Need::under(Terms::plain(), &cluster, vm.job, &mut Default::default(), &mut note);
     let mut vms_on: BTreeMap<&str, i64> = BTreeMap::new();
     for share in world.vms.iter().flat_map(|tenant| &tenant.allocation.shares) {
         *vms_on.entry(&share.host).or_default() += 1;
@@ -81,6 +83,8 @@ pub fn place_vm(world: World<'_>, vm: Applicant<'_>) -> Result<Allocation, Strin
                 || !cluster.instances[instance].above.is_empty()
             {
                 Err(Obstacle::Plain("workstations and subordinate queues take no VMs"))
+            } else if !site.bookings.is_empty() {
+                Err(Obstacle::Plain("its host has a reservation"))
             } else if let Fitness::Unfit(reason) = fitness {
                 Err(Obstacle::Plain(reason))
             } else {
@@ -113,9 +117,8 @@ pub fn place_vm(world: World<'_>, vm: Applicant<'_>) -> Result<Allocation, Strin
         };
         return Err(format!("no host fits ({reasons})"));
     };
-    let placement = Placement { choice, shares: vec![(instance, need.min)] };
-    let mut allocation =
-        Allocation { duration_s: None, rerun: false, ..pass.allocation(vm.job, &need, &placement) };
-    pass.number_devices(&mut allocation, &placement);
-    Ok(allocation)
+    let placement = Placement { choice, parts: vec![Part { instance, slots: need.min, gpus: 0 }] };
+    let allocation = pass.allocation(vm.job, &need, &placement);
+    let allocation = allocation.ok_or("no host fits (its CPUs or GPUs are in use)")?;
+    Ok(Allocation { duration_s: None, rerun: false, ..allocation })
 }

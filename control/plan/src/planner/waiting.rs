@@ -1,4 +1,19 @@
 //! Why jobs wait, in Slurm's words, and when they are expected to start.
+//!
+//! The tests are in `policies`.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use super::cluster::{Closure, Cluster};
+use super::load::{Load, NEVER};
+use super::need::{Demand, Need, Obstacle};
+use super::order::Order;
+use super::place::{self, Bounds, closure_in_the_way, place};
+use super::quota::Quota;
+use super::reserve::Reservation;
+use super::{Category, Pass, World};
+use crate::config::resources::LIMIT_MEMORY;
+use crate::{Job, JobId, NewJob, Ranges, Record};
 
 /// Why a job's next task waits.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -9,4 +24,232 @@ pub struct Waiting {
     pub start_ms: Option<i64>,
     /// The hosts that it would get then.
     pub hosts: Vec<String>,
+}
+
+/// The different requests whose obstacles one call looks for. Later ones wait for their `Priority`.
+const REQUESTS_MAX: usize = 500;
+/// The jobs for which one call estimates a start.
+const ESTIMATES_MAX: usize = 100;
+
+impl Waiting {
+    fn because(reason: &'static str) -> Waiting {
+        Waiting { reason, start_ms: None, hosts: Vec::new() }
+    }
+}
+
+/// The reasons of those of some jobs that have a waiting task.
+pub fn why_waiting(world: World<'_>, ids: impl IntoIterator<Item = JobId>) -> BTreeMap<JobId, Waiting> {
+    let mut found = BTreeMap::new();
+    let mut open = BTreeSet::new();
+    for job in
+        ids.into_iter().filter_map(|id| world.queue.jobs.get(&id)).filter(|job| !job.waiting.is_empty())
+    {
+        match own_reason(world, job) {
+            Some(waiting) => _ = found.insert(job.new.id, waiting),
+            None => _ = open.insert(job.new.id),
+        }
+    }
+    if open.is_empty() {
+        return found;
+    }
+    let cluster = Cluster::new(world);
+    let opened = Cluster::new(world).opened();
+    let mut inquiry = Inquiry::new(&cluster, &opened);
+    let mut order = Order::new(world);
+    while let Some(job) = order.next().filter(|_| !open.is_empty()) {
+        let is_asked = open.remove(&job.new.id);
+        if is_asked || own_reason(world, job).is_none() {
+            let waiting = inquiry.examine(job);
+            found.extend(is_asked.then_some((job.new.id, waiting)));
+            order.charge(job.new.request.slots().0);
+        }
+        order.skip_job();
+    }
+    found
+}
+
+/// A reason that does not depend on hosts and queues.
+fn own_reason(world: World<'_>, job: &Job) -> Option<Waiting> {
+    let new = &job.new;
+    if new.system_hold {
+        return Some(Waiting::because("JobHeldAdmin"));
+    }
+    let without = |places: &Ranges| {
+        let mut left = job.waiting.clone();
+        left.subtract(places);
+        left
+    };
+    if new.hold || !job.held.is_empty() && without(&job.held).is_empty() {
+        return Some(Waiting::because("JobHeldUser"));
+    }
+    if world.queue.unblocked(job).is_empty() {
+        let is_barred = without(&world.queue.standing(job).barred).is_empty();
+        return Some(Waiting::because(if is_barred { "DependencyNeverSatisfied" } else { "Dependency" }));
+    }
+    if let Some(until_ms) = new.waits.until_ms.filter(|until_ms| *until_ms > world.now_ms) {
+        return Some(Waiting { start_ms: Some(until_ms), ..Waiting::because("BeginTime") });
+    }
+    let is_throttled = new.task_limit > 0 && job.runs.len() >= new.task_limit as usize;
+    is_throttled.then(|| Waiting::because("JobArrayTaskLimit"))
+}
+
+/// What is known about one request of one user.
+struct Finding<'a> {
+    need: Need<'a>,
+    /// `None` if only other jobs are in its way.
+    obstacle: Option<&'static str>,
+}
+
+/// Looks at the waiting jobs in their order, after a pass.
+struct Inquiry<'a> {
+    pass: Pass<'a>,
+    /// The cluster if all instances took jobs, and no window or reservation were coming.
+    opened: &'a Cluster<'a>,
+    idle: Load,
+    /// The jobs of which the pass has started a task.
+    started: BTreeSet<JobId>,
+    findings: HashMap<Category<'a>, Finding<'a>>,
+    /// The queues in which an earlier job waits for resources.
+    contested: BTreeSet<usize>,
+    estimates: usize,
+}
+
+impl<'a> Inquiry<'a> {
+    fn new(cluster: &'a Cluster<'a>, opened: &'a Cluster<'a>) -> Inquiry<'a> {
+        let mut pass = Pass::new(cluster);
+        pass.run(None);
+        let started = pass.records.iter().filter_map(|record| match record {
+            Record::Dispatched { key, .. } => Some(key.job),
+            _ => None,
+        });
+        Inquiry {
+            started: started.collect(),
+            pass,
+            opened,
+            idle: Load::idle(cluster),
+            findings: HashMap::new(),
+            contested: BTreeSet::new(),
+            estimates: 0,
+        }
+    }
+
+    fn examine(&mut self, job: &'a Job) -> Waiting {
+        let cluster = self.pass.cluster;
+        let world = cluster.world;
+        let category = Category::of(&job.new);
+        if self.started.contains(&job.new.id) {
+            return Waiting { start_ms: Some(world.now_ms), ..Waiting::because("None") };
+        }
+        if !self.findings.contains_key(&category) && self.findings.len() < REQUESTS_MAX {
+            let finding = self.look_into(&job.new);
+            self.findings.insert(category, finding);
+        }
+        let Some(Finding { need, obstacle }) = self.findings.get(&category) else {
+            return Waiting::because("Priority");
+        };
+        if let Some(reason) = *obstacle {
+            let booking = world
+                .settings
+                .reservation_name(&job.new.request)
+                .and_then(|name| world.settings.booking(name));
+            let start_ms =
+                booking.map(|booking| booking.start.ms).filter(|start_ms| *start_ms > world.now_ms);
+            return Waiting { start_ms, ..Waiting::because(reason) };
+        }
+        let contested = self.contested.len();
+        self.contested.extend(need.choices.iter().map(|choice| choice.queue));
+        let is_first = self.contested.len() > contested || job.preemptions > 0;
+        let mut waiting = Waiting::because(if is_first { "Resources" } else { "Priority" });
+        let is_own = |reservation: &&Reservation| reservation.job == job.new.id;
+        if self.estimates < ESTIMATES_MAX && !self.pass.reservations.iter().any(|other| is_own(&other)) {
+            self.estimates += 1;
+            let reservation = self.pass.find_reservation(job, need);
+            self.pass.reservations.extend(reservation);
+        }
+        if let Some(own) = self.pass.reservations.iter().find(is_own).filter(|own| own.start_ms != NEVER) {
+            waiting.start_ms = Some(own.start_ms);
+            waiting.hosts = own.sites().map(|site| cluster.sites[site].name.to_owned()).collect();
+        }
+        waiting
+    }
+
+    fn look_into(&mut self, new: &'a NewJob) -> Finding<'a> {
+        let mut limit = None;
+        let need =
+            Need::explained(self.pass.cluster, new, &mut self.pass.candidates, &mut |_, _, obstacle| {
+                if let Obstacle::Limit(name) = obstacle {
+                    limit = Some(name);
+                }
+            });
+        let obstacle = self.obstacle(new, &need, limit);
+        Finding { need, obstacle }
+    }
+
+    /// What would keep the job from starting even if the other jobs left their hosts. `limit` is one that it exceeds in a queue.
+    fn obstacle(&self, new: &NewJob, need: &Need<'_>, limit: Option<&str>) -> Option<&'static str> {
+        let cluster = self.pass.cluster;
+        let settings = cluster.world.settings;
+        if let Some(barrier) = &need.barrier {
+            return Some(barrier.reason);
+        }
+        let idle = Bounds { load: &self.idle, reservations: &[], ..self.pass.bounds(new) };
+        if let Some(reason) = place::qos_obstacle(self.opened, need, &idle) {
+            return Some(reason);
+        }
+        if self.pass.quota.is_at_run_limit(new) {
+            return Some("AssocMaxJobsLimit");
+        }
+        if place(cluster, need, &idle).is_some() {
+            let is_short = |demand: &Demand| {
+                let left = self.pass.load.left_in_cluster(cluster, demand.consumable);
+                left.is_some_and(|left| demand.slots_within(left) < need.min)
+            };
+            return need.demands.iter().any(is_short).then_some("Licenses");
+        }
+        if place(self.opened, need, &idle).is_some() {
+            return Some(closed_hosts(cluster, need));
+        }
+        if place(self.opened, need, &Bounds { quota: &Quota::new(settings), ..idle }).is_some() {
+            return Some("AssocGrpCpuLimit");
+        }
+        let queues = || need.choices.iter().map(|choice| choice.queue);
+        let is_elastic = |queue: usize| {
+            settings.machines.elastic.iter().any(|own| own.queue == settings.queues[queue].name)
+        };
+        let most_hosts = queues().map(|queue| cluster.by_queue[queue].len()).max();
+        Some(match (most_hosts, limit) {
+            _ if queues().any(is_elastic) => "Resources",
+            (None, Some("h_rt" | "s_rt")) => "PartitionTimeLimit",
+            (None, Some(name)) if LIMIT_MEMORY.contains(&name) => "MaxMemPerLimit",
+            (Some(most), _) if most < new.request.least_hosts() as usize => "PartitionNodeLimit",
+            _ => "PartitionConfig",
+        })
+    }
+}
+
+/// The reason of a job that would fit if all its hosts took it.
+fn closed_hosts(cluster: &Cluster<'_>, need: &Need<'_>) -> &'static str {
+    let is_down = |queue: usize| {
+        let switches = cluster.world.queue.switches.get(&cluster.world.settings.queues[queue].name);
+        let is_drained = |host: &str| switches.is_some_and(|all| all.of(host).drain.is_some());
+        cluster.by_queue[queue].iter().all(|instance| {
+            cluster.instances[*instance].state.disabled && !is_drained(cluster.site_of(*instance).name)
+        })
+    };
+    if need.choices.iter().all(|choice| is_down(choice.queue)) {
+        return "PartitionDown";
+    }
+    let closure = need.choices.iter().find_map(|choice| {
+        choice
+            .candidates
+            .iter()
+            .find_map(|candidate| closure_in_the_way(cluster, need, choice, candidate.instance))
+    });
+    match closure {
+        Some(Closure::Booking(booking)) if !booking.maintenance => {
+            "ReqNodeNotAvail, May be reserved for other job"
+        }
+        Some(_) => "ReqNodeNotAvail, Reserved for maintenance",
+        None => "ReqNodeNotAvail",
+    }
 }

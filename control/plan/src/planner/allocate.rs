@@ -1,0 +1,86 @@
+//! Turning a placement into the allocation that is stored.
+
+use super::cluster::Cluster;
+use super::load::end_ms;
+use super::need::{Need, duration_s};
+use super::place::{Bounds, Part, Placement};
+use crate::allocation::MEMORY;
+use crate::config::qos::NORMAL;
+use crate::config::resources::Resource;
+use crate::request::BindingMode;
+use crate::{Allocation, Share};
+
+fn share(cluster: &Cluster<'_>, need: &Need<'_>, part: Part, is_first_host: bool) -> Share {
+    let amounts = need.demands_on(cluster, part.instance).map(|demand| {
+        let name = cluster.consumables[demand.consumable].name;
+        let with_extra_gpus = match name {
+            Resource::GPU => part.gpus,
+            MEMORY => part.gpus.saturating_mul(need.bytes_per_gpu()),
+            _ => 0,
+        };
+        (name.to_owned(), demand.amount(part.slots, is_first_host).max(with_extra_gpus))
+    });
+    Share {
+        host: cluster.site_of(part.instance).name.to_owned(),
+        queue: cluster.queue_of(part.instance).name.clone(),
+        slots: part.slots,
+        consumed: amounts.filter(|(_, amount)| *amount > 0).collect(),
+        ..Share::default()
+    }
+}
+
+impl Bounds<'_> {
+    /// The allocation without the numbers of CPUs and devices.
+    pub(super) fn outline(
+        &self,
+        cluster: &Cluster<'_>,
+        need: &Need<'_>,
+        placement: &Placement,
+    ) -> Allocation {
+        // The first host has the script, and with it the limit of time.
+        let queue = cluster.queue_of(placement.parts[0].instance);
+        let checkpoint = need.request.checkpoint.as_ref();
+        let parts = placement.parts.iter().enumerate();
+        Allocation {
+            shares: parts.map(|(place, part)| share(cluster, need, *part, place == 0)).collect(),
+            parallel: need.choices[placement.choice].environment.map(|pe| pe.name.clone()),
+            exclusive: need.exclusive,
+            duration_s: need.terms.shorten(duration_s(need.request, queue)),
+            rerun: !need.request.interactive && self.new.rerun.unwrap_or(queue.rerun || checkpoint.is_some()),
+            movable: checkpoint.is_some_and(|ckpt| ckpt.movable),
+            qos: Some(&need.terms.qos.name).filter(|name| *name != NORMAL).cloned(),
+            reservation: need
+                .terms
+                .booking
+                .map(|place| cluster.world.settings.reservations[place].name.clone()),
+        }
+    }
+
+    /// The allocation with its CPUs and GPUs. `None` if those of a host do not meet the request.
+    pub(super) fn allocate(
+        &self,
+        cluster: &Cluster<'_>,
+        need: &Need<'_>,
+        placement: &Placement,
+    ) -> Option<Allocation> {
+        let mut allocation = self.outline(cluster, need, placement);
+        let end_ms = end_ms(cluster.world.now_ms, need.choices[placement.choice].duration_s);
+        let names_cores =
+            need.request.cores.binding.as_ref().is_some_and(|binding| binding.mode == BindingMode::Pe);
+        for (share, part) in allocation.shares.iter_mut().zip(&placement.parts) {
+            let stock = self.stock(cluster, cluster.instances[part.instance].site, end_ms);
+            let units = stock.choose(need, share.slots, share.gpu_count())?;
+            if cluster.gpu.is_some() && stock.site.gpu_count.is_some() {
+                share.devices.insert(Resource::GPU.into(), units.gpus);
+            }
+            if names_cores {
+                let own = stock.site.cores().iter().filter(|core| units.cpus.contains(&core.threads[0]));
+                let places: Vec<String> =
+                    own.map(|core| format!("{},{}", core.place.socket, core.place.core)).collect();
+                share.cores = places.join(":");
+            }
+            share.cpus = units.cpus;
+        }
+        Some(allocation)
+    }
+}
