@@ -140,7 +140,7 @@ pub(crate) fn set(qos: &mut Table, key: &str, text: &str) -> Result<(), Fault> {
         "PreemptMode" => {
             return Err(Fault::Unsupported("a preempted job is requeued, if it allows that".into()));
         }
-        "UsageFactor" if text.parse() == Ok(1.0) => {}
+        "UsageFactor" if text.parse::<f64>() == Ok(1.0) => {}
         "PreemptExemptTime" if seconds(text) == Some(0) => {}
         _ if !field.is_empty() && text == "-1" => {}
         _ => return Err(Fault::Unsupported("a QOS has no such setting here".into())),
@@ -210,7 +210,7 @@ pub(super) fn modify(files: &mut Files, settings: &Settings, request: &Request) 
 pub(super) fn delete(files: &mut Files, settings: &Settings, request: &Request) -> Result<Outcome, String> {
     let names = named(settings, request, true);
     if let Some(name) =
-        names.iter().find(|name| *name == NORMAL || settings.policy.default_qos.as_ref() == Some(name))
+        names.iter().find(|name| *name == NORMAL || settings.policy.default_qos.as_ref() == Some(*name))
     {
         return Err(format!("the cluster needs the QOS {name}"));
     }

@@ -13,7 +13,6 @@ fn pieces(line: &str) -> Option<Vec<String>> {
     let mut quote = None;
     for (at, char) in line.char_indices() {
         let rest = line[at + char.len_utf8()..].trim_start();
-        let next = rest.split(':').next().unwrap_or(rest);
         match (char, quote) {
             // Slurm does not escape the apostrophe in a description.
             (_, Some(open)) if char == open && (rest.is_empty() || rest.starts_with([':', '#'])) => {
@@ -24,7 +23,7 @@ fn pieces(line: &str) -> Option<Vec<String>> {
             // The colons of `gres/gpu:a100=2` and of `1:00:00` separate nothing.
             (':', None)
                 if !piece.rsplit([',', '=']).next().is_some_and(|last| last.starts_with("gres/"))
-                    && !next.starts_with(|char: char| char.is_ascii_digit()) =>
+                    && !rest.starts_with(|char: char| char.is_ascii_digit()) =>
             {
                 pieces.push(std::mem::take(&mut piece));
             }

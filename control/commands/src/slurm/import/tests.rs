@@ -171,7 +171,8 @@ fn files_saved_on_windows_mean_the_same() {
     let plain = Site::with(&DEPARTMENT);
     let expected = gist(&plain.import(false)).join("\n").to_lowercase();
     let as_utf8 = |text: &str| format!("\u{feff}{text}").into_bytes();
-    let as_utf16 = |text: &str| format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let as_utf16 =
+        |text: &str| format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
     let as_latin1 = |text: &str| [text.as_bytes(), b"# Universit\xe4t"].concat();
     let encodings: [fn(&str) -> Vec<u8>; 3] = [as_utf8, as_utf16, as_latin1];
     for encode in encodings {

@@ -57,7 +57,7 @@ impl Cluster {
                 run.amendments.time_limit_s.or(run.allocation.duration_s).filter(|limit| *limit > 0);
             let end_ms =
                 limit_s.map(|limit| run.since_ms.saturating_add_unsigned(limit.saturating_mul(1000)));
-            if asked != Some(&draft.name)
+            if asked != Some(draft.name.as_str())
                 && end_ms.is_none_or(|end_ms| end_ms.max(self.now_ms + 1) > draft.start_ms)
             {
                 busy.extend(run.allocation.shares.iter().map(|share| share.host.as_str()));

@@ -146,6 +146,11 @@ fn add(layout: &Layout, words: &[String]) -> Result<String, Fault> {
 fn change(layout: &Layout, words: &[String]) -> Result<(), Fault> {
     let request = Request::parse(words, now_ms()).map_err(Fault::Usage)?;
     let name = request.name.as_ref().ok_or_else(|| Fault::Usage("Reservation must be given".into()))?;
+    if request.partition.is_some() && request.nodes.is_none() && request.node_count.is_none() {
+        return Err(Fault::Usage(
+            "PartitionName only serves to choose nodes: add NodeCnt or Nodes=ALL".into(),
+        ));
+    }
     let (files, cluster) = lock(layout)?;
     let booking = cluster.view.settings.booking(name).filter(|own| own.end.ms > cluster.now_ms);
     let booking = booking.ok_or(Fault::Refused(UNKNOWN))?;
@@ -223,11 +228,8 @@ fn list(
     let shown: Vec<&Booking> = cluster.view.settings.reservations.iter().filter(is_shown).collect();
     for booking in &shown {
         let lines = record(booking, cluster);
-        if is_one_line {
-            writeln!(out, "{}", lines.join(" "))
-        } else {
-            writeln!(out, "{}\n", lines.join("\n   "))
-        }?;
+        let text = if is_one_line { lines.join(" ") } else { lines.join("\n   ") + "\n" };
+        writeln!(out, "{text}")?;
     }
     match name {
         _ if !shown.is_empty() => Ok(()),
