@@ -9,8 +9,8 @@ use clap::{CommandFactory, Parser, Subcommand};
 use wire::version::PROTOCOL_VERSION;
 
 use crate::admin::{
-    backup, bricks, check, classes, credentials, masters, mirror, pools, salvage, servers, services,
-    sessions, status, stuck, token,
+    backup, bricks, check, classes, credentials, import_slurm, masters, mirror, pools, salvage, servers,
+    services, sessions, status, stuck, token,
 };
 use crate::connect::connection::ClusterOptions;
 use crate::connect::control_directory::advise;
@@ -31,7 +31,7 @@ static VERSION: LazyLock<String> =
     about = "A replicated cluster filesystem, with a batch scheduler and virtual machines on it",
     after_help = "The scheduler's commands are subcommands too, and also run under their own names where they are linked: \
          qsub, qstat, qdel, qhold, qrls, qmod, qacct, qalter, qresub, qhost, qconf, qquota, qselect, qrsh, qlogin; \
-         sbatch, squeue, scancel, sacct, sinfo, scontrol, srun, salloc, sacctmgr, sshare. \
+         sbatch, squeue, scancel, sacct, sinfo, scontrol, srun, salloc, sacctmgr, sshare, sstat, seff. \
          Each has its own --help.",
     propagate_version = true,
     arg_required_else_help = true
@@ -160,6 +160,18 @@ enum Command {
     /// Stop the agent first. Jobs get SIGTERM and then SIGKILL, their epilogs run, and guests power off. Rerunnable jobs
     /// and VMs start again. The unit jobs-brickyard.service runs this command when it stops.
     EndJobs(scheduler::EndJobsOptions),
+    /// Admit a login only if its user has a job on this host, and move the session into that job
+    ///
+    /// pam_exec runs this command for sshd, in the account and the session stack. It admits every user unless
+    /// ssh_needs_job is on in scheduler.toml. Root, the system's accounts and the operators need no job.
+    SshRule(scheduler::SshRuleOptions),
+    /// Turn Slurm's configuration into the scheduler's settings
+    ///
+    /// It reads slurm.conf, gres.conf, cgroup.conf, and the accounts and QOS of sacctmgr. It names each setting that it
+    /// cannot honour, and each value of the cluster that it replaces. It can be run again.
+    ///
+    /// Exit code 0: the settings are imported; 1: a file has a mistake, and nothing is changed.
+    ImportSlurm(import_slurm::Options),
     /// Keep programs running on a set of hosts, with failover
     #[command(subcommand)]
     Service(services::Command),
@@ -271,6 +283,8 @@ pub fn run(args: Vec<OsString>, launch: fn(Launch, &LogOptions) -> Result<ExitCo
             logging::start(&cli.log)?;
             options.run()
         }
+        Command::SshRule(options) => options.run(),
+        Command::ImportSlurm(options) => import_slurm::run(options),
         Command::Service(command) => services::run(command).map_err(advise),
         Command::Ha(command) => {
             logging::start(&cli.log)?;
