@@ -129,7 +129,7 @@ fn peak_of(steps: &[StepInfo]) -> u64 {
     }
     changes.sort_unstable();
     let mut sum = 0;
-    let mut peak = 0;
+    let mut peak = 0i128;
     for (_, change) in changes {
         sum += change;
         peak = peak.max(sum);
