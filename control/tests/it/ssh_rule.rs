@@ -86,7 +86,7 @@ fn a_session_joins_its_job_and_ends_with_it() {
         return;
     }
     let confined = format!("{RULE}bind_cores = true\nconfine_gpus = true\n");
-    let all_cpus = std::thread::available_parallelism().unwrap();
+    let all_cpus = rustix::thread::sched_getaffinity(None).unwrap().count();
     for (policy, options, expected) in [
         (RULE, &[][..], format!("{all_cpus}\n0 1 2\n0\n")),
         (confined.as_str(), &["-l", "gpu=1,h_vmem=200M"], "1\n0\n1\n".to_owned()),
@@ -99,7 +99,7 @@ fn a_session_joins_its_job_and_ends_with_it() {
         c.kill_master();
         c.kill_agent();
         std::fs::rename(c.root(), c.file("away")).unwrap();
-        let report = format!("nproc; {OPEN_GPUS}; grep -c ':memory:.*/brickyard' /proc/self/cgroup");
+        let report = format!("nproc; {OPEN_GPUS}; grep -c ':memory:.*/brickyard[.]' /proc/self/cgroup");
         let script = format!("setsid sleep 471.7 &\n({report}) >seen\nsleep 472.7\n");
         let mut session = login(&c, "nobody", &script).stdout(Stdio::null()).spawn().unwrap();
         c.wait_text("seen", &expected);

@@ -210,7 +210,7 @@ fn give(path: &Path, user: &User) -> io::Result<()> {
 /// Moves this process, which has one thread, into a run's cgroups.
 pub(super) fn join(membership: &Membership) -> io::Result<()> {
     membership.dirs.iter().try_for_each(|dir| {
-        // Version 1 moves the calling thread alone without a lock on all processes, which takes milliseconds to get.
+        // Version 1 moves the calling thread alone without a lock on all processes, which can take milliseconds.
         let of_threads = dir.join("tasks");
         fs::write(if of_threads.exists() { of_threads } else { dir.join("cgroup.procs") }, "0")
     })
@@ -229,7 +229,11 @@ pub(crate) fn remove(work: &Work) {
     for hierarchy in [Hierarchy::of_host(), Hierarchy::undelegated()] {
         // A controller that is not mounted has no cgroup.
         for parent in Controller::ALL.into_iter().flat_map(|controller| hierarchy.parent(controller)) {
-            if let Err(error) = remove_cgroup(&parent.join(name(work))) {
+            let dir = parent.join(name(work));
+            // On a read-only mount, the removal of a missing cgroup fails too.
+            if dir.exists()
+                && let Err(error) = remove_cgroup(&dir)
+            {
                 tracing::warn!(%error, run = %work.key, "its cgroup stays");
             }
         }
