@@ -249,9 +249,15 @@ fn check_features(settings: &Settings, request: &Request) -> Result<(), Rejectio
             format!("unknown feature \"{name}\": it must be a resource of the type bool"),
         );
     }
-    if request.gpus.is_some() && !settings.resources.contains_key(Resource::GPU) {
+    // A resource `gpu` that is only compared gives no GPUs that memory could be counted by.
+    let is_by_gpu = request.gpus.as_ref().is_some_and(|gpus| gpus.bytes_per_gpu.is_some());
+    let has_gpus = settings.resources.get(Resource::GPU).is_some_and(|gpu| gpu.per.is_some() || !is_by_gpu);
+    if request.gpus.is_some() && !has_gpus {
         let subject = Subject::Resource { name: Resource::GPU.into(), asked_as: AskedAs::Generic };
-        return reject(subject, format!("unknown resource \"{}\"", Resource::GPU));
+        return reject(
+            subject,
+            format!("unknown resource \"{}\": the cluster counts no GPUs", Resource::GPU),
+        );
     }
     for (name, field) in [(QOS, &request.qos), (RESERVATION, &request.reservation)] {
         let is_ambiguous = field.as_deref().zip(request.text(name)).is_some_and(|(one, other)| one != other);

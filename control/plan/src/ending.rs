@@ -68,7 +68,7 @@ fn judge(new: &NewJob, run: &Run, exit: &mut Exit) -> Verdict {
     if let Some(by) = run.preempted_by.filter(|_| was_stopped || is_slurm && exit.failed != failed::LIMIT) {
         exit.reason = format!("{}{by}", Exit::PREEMPTED);
         if !run.allocation.rerun {
-            exit.failed = if exit.exit_status > 128 { failed::SIGNALLED } else { 0 };
+            exit.failed = if was_stopped { failed::SIGNALLED } else { exit.failed };
             return Verdict::Deleted;
         }
         exit.failed = if was_stopped { exit.failed } else { failed::RESCHEDULE };

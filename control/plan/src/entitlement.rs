@@ -60,6 +60,12 @@ impl Settings {
         request.reservation.as_deref().or_else(|| self.asked_by_name(request, RESERVATION))
     }
 
+    /// Whether any right depends on the Unix groups of a user.
+    pub fn needs_groups(&self) -> bool {
+        let mut entries = self.reservations.iter().flat_map(|booking| &booking.users);
+        !self.access_lists.is_empty() || entries.any(|entry| entry.starts_with('@'))
+    }
+
     /// The reservation of this name.
     pub fn booking(&self, name: &str) -> Option<&Booking> {
         self.reservations.iter().find(|booking| booking.name == name)
@@ -76,8 +82,10 @@ impl Booking {
     pub fn admits(&self, member: Member<'_>, project: Option<&str>) -> bool {
         let has_user = self.users.iter().any(|entry| member.is_meant_by(entry));
         let has_project = project.is_some_and(|name| is_listed(&self.projects, name));
-        (has_user || has_project)
-            && (has_user || self.users.is_empty())
-            && (has_project || self.projects.is_empty())
+        match (self.users.is_empty(), self.projects.is_empty()) {
+            (true, _) => has_project,
+            (false, true) => has_user,
+            (false, false) => has_user && has_project,
+        }
     }
 }

@@ -332,3 +332,48 @@ fn saving(settings: &Settings, request: &Request) -> Option<Saving> {
         grace_s: known.grace_s,
     })
 }
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use plan::planner::testing::{Bench, topology};
+
+    use super::*;
+
+    /// The grant of a job on the host `a`, which has two MIG instances of one card and a whole GPU.
+    fn granted(users: &str, asks: &str) -> Grant {
+        let hosts = "[[host]]\nname = 'a'\ngpus = [\n\
+            { type = '1g', files = ['/dev/card0', '/dev/cap1'], uuid = 'MIG-1' },\n\
+            { type = '2g', files = ['/dev/card0', '/dev/cap2'], uuid = 'MIG-2' },\n\
+            { type = 'whole', files = ['/dev/card1'] }]\n[[host]]\nname = 'b'\nresources = { gpu = 1 }";
+        let mut bench =
+            Bench::with_hosts(&[("hosts.toml", hosts), ("users.toml", users)], &[("a", 4), ("b", 4)]);
+        bench.hosts.get_mut("a").unwrap().hardware.topology = topology(1, 2, 2);
+        bench.ask(0, asks);
+        let key = bench.dispatch()[0];
+        let (job, run) = bench.queue.live(key).unwrap();
+        let settings = &bench.settings;
+        Grant::new(settings, &settings.queues[0], &job.new, &run.allocation, "a", &bench.hosts["a"].hardware)
+    }
+
+    #[test]
+    fn a_job_is_denied_the_files_that_only_other_gpus_have() {
+        let grant = granted("", "--gres=1 --type=2g");
+        assert_eq!(
+            Vec::from_iter(grant.gpus.iter().map(|own| (own.number, own.gpu.uuid.as_str()))),
+            [(1, "MIG-2")]
+        );
+        assert_eq!(grant.denied_devices, ["/dev/cap1", "/dev/card1"]);
+        assert_eq!(granted("", "h=a").denied_devices.len(), 4);
+    }
+
+    #[test]
+    fn limits_follow_the_gpus_and_the_qos() {
+        let grant =
+            granted("[[qos]]\nname = 'normal'\nmax_wall = '1min'", "-pe=mpi:2 --gpus=4 --mem-per-gpu=100");
+        assert_eq!(grant.gpus_on_hosts, [3, 1]);
+        assert_eq!(grant.memory_on_hosts, [300, 100]);
+        assert_eq!(["h_vmem", "h_rt", "s_stack"].map(|name| grant.limits[name]), [300, 60, INFINITY]);
+        assert_eq!(granted("", "h=a s_stack=4096").limits["s_stack"], 4096);
+    }
+}

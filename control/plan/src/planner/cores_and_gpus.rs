@@ -55,8 +55,8 @@ fn gpus_are_spread_over_hosts() {
         (["x", "xxx"], "-pe=mpi:1-2 --slots-per-node=1 --nodes=1-2 --gpus=2", "b:1//01"),
         (["x", "xxx"], "-pe=mpi:8 --cpus-per-task=2 --gpus=4 --cpus-per-gpu=2", "a:2//0 b:6//012"),
         (["x", "xxx"], "-pe=mpi:8 --ntasks-per-gpu=2", "a:2//0 b:6//012"),
-        (["x", "xxx"], "-pe=mpi:12 --gres=1", "a:8//0 b:4//0"),
-        (["x", "xxx"], "-pe=mpi:12 --gpus=2", "a:6//0 b:6//0"),
+        (["x", "xxx"], "-pe=mpi:12 --gres=1", "a:8//0 b:4//2"),
+        (["x", "xxx"], "-pe=mpi:12 --gpus=2", "a:6//0 b:6//2"),
         (["x", "xxx"], "-pe=mpi:12 --gpus=1", "waits"),
         (["x", "xxx"], "--gpus=4", "waits"),
         (["x", "xxx"], "--gpus=3", "b:1//012"),
@@ -128,7 +128,7 @@ fn cpus_are_near_each_other_and_the_gpus() {
         (&["-pe=smp:4 gpu=4"], &["a:4/0145/0123"]),
         (&["-pe=smp:6 --gres=1 --type=y"], &["a:6/014567/2"]),
         (&["-pe=smp:6 --gres=1 --near=1"], &["waits"]),
-        (&["-pe=smp:6 --gres=2 --near=1"], &["a:6/012345/02"]),
+        (&["-pe=smp:6 --gres=2 --near=1"], &["a:6/012456/02"]),
         (&["excl=true"], &["a:1/01234567/"]),
     ] {
         assert_eq!(start(&mut cluster(&[], &["xxyy"]), jobs), expected);

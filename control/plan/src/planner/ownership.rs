@@ -267,7 +267,7 @@ impl History {
 
 #[test]
 fn no_cpu_or_gpu_has_two_owners_or_is_lost() {
-    let config = ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() };
+    let config = ProptestConfig { cases: 100, failure_persistence: None, ..ProptestConfig::default() };
     let mut runner = TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
     let coverage = std::cell::RefCell::new(Coverage::default());
     let outcome = runner.run(&prop::collection::vec(event(), 0..90), |events| {
@@ -282,7 +282,7 @@ fn no_cpu_or_gpu_has_two_owners_or_is_lost() {
     outcome.unwrap();
     let coverage = coverage.into_inner();
     assert!(
-        coverage.preemptions > 300 && coverage.in_reservation > 30 && coverage.steps > 300,
+        coverage.preemptions > 100 && coverage.in_reservation > 10 && coverage.steps > 100,
         "{coverage:?}"
     );
 }

@@ -94,7 +94,11 @@ impl Pass<'_> {
         let placement = place(&load)?;
         let is_exact = need.gpu_kind().is_some() || need.depends_on_topology();
         let bounds = Bounds { load: &load, reservations: &[], ..self.bounds(&job.new) };
-        let allocation = bounds.allocate(self.cluster, need, &placement)?;
+        let allocation = if is_exact {
+            bounds.allocate(self.cluster, need, &placement)?
+        } else {
+            bounds.outline(self.cluster, need, &placement)
+        };
         let start_ms = ending[..count].last().map_or(self.cluster.world.now_ms, |last| last.end_ms);
         // Slots would stay idle for a job that could not start then.
         let closure = |part: &Part| {

@@ -147,7 +147,10 @@ impl<'a> Inquiry<'a> {
         let Some(Finding { need, obstacle }) = self.findings.get(&category) else {
             return Waiting::because("Priority");
         };
-        if let Some(reason) = *obstacle {
+        // The limits count a job that waits for evicted runs as running.
+        let is_arriving =
+            job.preemptions > 0 && self.pass.reservations.iter().any(|own| own.job == job.new.id);
+        if let Some(reason) = obstacle.filter(|_| !is_arriving) {
             let booking = world
                 .settings
                 .reservation_name(&job.new.request)
@@ -193,7 +196,8 @@ impl<'a> Inquiry<'a> {
             return Some(barrier.reason);
         }
         let idle = Bounds { load: &self.idle, reservations: &[], ..self.pass.bounds(new) };
-        if let Some(reason) = place::qos_obstacle(self.opened, need, &idle) {
+        let of_qos = |load: &Load| place::qos_obstacle(self.opened, need, &Bounds { load, ..idle });
+        if let Some(reason) = of_qos(&self.idle).or_else(|| of_qos(&self.pass.load)) {
             return Some(reason);
         }
         if self.pass.quota.is_at_run_limit(new) {
