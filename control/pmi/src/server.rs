@@ -19,6 +19,9 @@ use crate::pmix::Pmix;
 use crate::wire::{self, Store};
 use crate::{lock, loopback};
 
+/// MPICH 5 refuses to choose if it is offered both PMI and PMIx. A user's `MPIR_CVAR_PMI_VERSION` overrides this variable.
+const MPICH_PROTOCOL: &str = "MPICH_PMI_VERSION";
+
 /// Whether a variable connects a process to a step or to `mpirun`. A new step or job must not inherit it.
 pub fn is_task_variable(name: &str) -> bool {
     const OF_PMI: [&str; 7] = ["FD", "PORT", "ID", "RANK", "SIZE", "JOBID", "SPAWNED"];
@@ -37,7 +40,7 @@ pub fn is_task_variable(name: &str) -> bool {
         Some(("PMIX", rest)) => {
             OF_PMIX.contains(&rest) || rest.starts_with("SERVER_") || rest.starts_with("DSTORE_")
         }
-        _ => false,
+        _ => name == MPICH_PROTOCOL,
     }
 }
 
@@ -109,9 +112,10 @@ impl Server {
         if plan.protocols == Protocols::Pmi2 {
             return give_descriptor(plan, rank, address, command);
         }
-        // Without these, MPICH runs alone. A shell in a single task can then run any number of programs at once.
-        if plan.protocols == Protocols::Any && plan.size() > 1 {
-            command.env("PMI_PORT", address.to_string()).env("PMI_ID", rank.to_string());
+        if plan.protocols == Protocols::Any {
+            command.env("PMI_PORT", address.to_string());
+            command.env("PMI_ID", rank.to_string());
+            command.env(MPICH_PROTOCOL, "1");
         }
         self.shared.pmix.prepare(rank, address, command).map_err(io::Error::other)
     }
@@ -194,7 +198,19 @@ impl Shared {
         });
     }
 
+    /// A single task, such as a shell, may run programs at once, and goes on after one has crashed. libpmix can do neither.
+    /// So there each connection has its own state.
     fn serve(&self, stream: &TcpStream) {
+        if self.link.plan.size() > 1 {
+            return self.serve_protocol(stream);
+        }
+        let link = self.link.clone();
+        let own = Shared { store: Store::new(link.clone()), pmix: self.pmix.another(), link };
+        own.serve_protocol(stream);
+        own.pmix.stop();
+    }
+
+    fn serve_protocol(&self, stream: &TcpStream) {
         let mut first = [0];
         let result =
             match rustix::io::retry_on_intr(|| rustix::net::recv(stream, &mut first, RecvFlags::PEEK)) {

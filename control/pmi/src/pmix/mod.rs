@@ -91,6 +91,11 @@ impl Pmix {
         }
     }
 
+    /// One with the same settings and a child of its own.
+    pub fn another(&self) -> Pmix {
+        Pmix { library: self.library.clone(), ..Pmix::new(self.link.clone(), &self.tmpdir) }
+    }
+
     /// Sets the variables that libpmix would set. Only `--mpi=pmix` loads the library now.
     pub fn prepare(&self, rank: u32, address: SocketAddr, command: &mut Command) -> Result<(), String> {
         let plan = &self.link.plan;
@@ -123,18 +128,6 @@ impl Pmix {
 
     /// Relays a task's connection until either side closes it.
     pub fn serve(&self, task: &TcpStream) -> Result<(), String> {
-        if self.link.plan.size() > 1 {
-            return self.relay(task);
-        }
-        // A single task goes on after a program has failed, but libpmix never again completes a fence. So each program gets
-        // a child of its own.
-        let own = Pmix { library: self.library.clone(), ..Pmix::new(self.link.clone(), &self.tmpdir) };
-        let result = own.relay(task);
-        own.stop();
-        result
-    }
-
-    fn relay(&self, task: &TcpStream) -> Result<(), String> {
         let Endpoint { ready, key } = self.endpoint()?;
         let copy = |mut from: &TcpStream, mut to: &TcpStream| {
             // The hub judges the end of a task, and `follow` that of the child.

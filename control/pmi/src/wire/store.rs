@@ -80,7 +80,8 @@ impl Store {
                 .filter(|found| found.program == program)
                 .map(|found| found.value.clone())
         };
-        find(&self.wait_until(|state| !waits || find(state).is_some()))
+        let is_alone = self.link.plan.own_host().ranks.len() == 1;
+        find(&self.wait_until(|state| !waits || is_alone || find(state).is_some()))
     }
 
     pub fn completed_fences(&self) -> u64 {

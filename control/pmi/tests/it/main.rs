@@ -54,7 +54,7 @@ fn runs_as_one_program(dir: &Path, library: &str, protocols: Protocols, rounds: 
 }
 
 fn mpich_runs_as_one_program(dir: &Path) {
-    runs_as_one_program(dir, "mpich", Protocols::Pmi2, 3);
+    runs_as_one_program(dir, "mpich", Protocols::Pmi2, 4);
     assert_prints(&Step { variables: &WITHOUT_LIBRARY, ..Step::default() }.run(dir, "./ranks"), SUM);
 }
 
@@ -84,9 +84,9 @@ fn a_failure_ends_the_step(dir: &Path, library: &str) {
         1,
         "task 0 starts an MPI program",
     );
-    let shell =
-        Step { hosts: &[&[0]], ..step }.run(dir, "./ranks abort; echo $?; ./ranks crash; echo $?; ./ranks");
-    assert_prints(&shell, "42\n137\nsum 0, 1 here, on n0\n");
+    let shell = Step { hosts: &[&[0]], ..step }
+        .run(dir, "./ranks abort; echo $?; ./ranks crash; echo $?; ./ranks & ./ranks; wait");
+    assert_prints(&shell, &format!("42\n137\n{}", "sum 0, 1 here, on n0\n".repeat(2)));
 }
 
 fn a_failure_in_mpich_ends_the_step(dir: &Path) {
@@ -136,13 +136,19 @@ fn only_pmix_needs_the_library(dir: &Path) {
 }
 
 fn a_task_has_only_the_variables_of_its_own_step(dir: &Path) {
-    let variables = &[("PMI_FD", "9"), ("PMIX_SERVER_URI4", "old"), ("PMIX_MCA_x", "1")];
+    let variables =
+        &[("PMI_FD", "9"), ("PMIX_SERVER_URI4", "old"), ("MPICH_PMI_VERSION", "1"), ("PMIX_MCA_x", "1")];
     for (protocols, expected) in [
         (Protocols::None, "PMIX_MCA_x\n"),
         (Protocols::Pmi2, "PMIX_MCA_x PMI_FD PMI_JOBID PMI_RANK PMI_SIZE\n"),
     ] {
-        assert_prints(&Step { hosts: &[&[0]], protocols, variables }.run(dir, "echo ${!PMI*}"), expected);
+        assert_prints(
+            &Step { hosts: &[&[0]], protocols, variables }.run(dir, "echo ${!PMI*} ${!MPICH*}"),
+            expected,
+        );
     }
+    let plain = Step { hosts: &[&[0]], ..Step::default() };
+    assert_prints(&plain.run(dir, "echo $MPICH_PMI_VERSION ${!PMI_*}"), "1 PMI_ID PMI_PORT\n");
 }
 
 fn a_bad_request_ends_the_step(dir: &Path) {

@@ -12,10 +12,11 @@ use std::time::Duration;
 use brickyard_pmi::{Action, HostRanks, Hub, Message, Plan, Protocols, Server};
 use rustix::process::{Pid, Signal, kill_process_group};
 
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// Both libraries avoid the loopback unless they are given it. Open MPI takes a task for one of `srun` by Slurm's variables.
+/// Debian 12's MPICH often hangs in `MPI_Finalize` if it has only TCP, also under its own launcher.
 const VARIABLES: [(&str, &str); 9] = [
-    ("UCX_TLS", "tcp,self"),
+    ("UCX_TLS", "posix,tcp,self"),
     ("UCX_NET_DEVICES", "lo"),
     ("OMPI_MCA_pml", "ob1"),
     ("OMPI_MCA_btl", "tcp,vader,self"),
@@ -118,6 +119,8 @@ impl Step<'_> {
             .current_dir(dir)
             .process_group(0);
         command.env_clear().env("PATH", "/usr/bin:/bin").env("HOME", dir).env("RANK", rank.to_string());
+        // This lets the tests run with another version of libpmix.
+        command.envs(std::env::vars().filter(|(name, _)| name == "BRICKYARD_PMIX_LIBRARY"));
         command.envs(VARIABLES).envs(self.variables.iter().copied());
         command.stdin(Stdio::null()).stdout(File::create(dir.join(format!("out.{rank}"))).unwrap());
         command
@@ -155,7 +158,7 @@ fn follow(
                     servers[to].receive(message);
                 }
                 Action::Abort { .. } if !outcome.error.is_empty() => {}
- Action::Abort { code, text } => {
+                Action::Abort { code, text } => {
                     outcome.code = code;
                     outcome.error = text;
                     for group in groups {
