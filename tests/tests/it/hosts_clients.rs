@@ -151,9 +151,9 @@ fn mpi_runs_on_two_hosts_under_srun_and_under_its_own_launchers() -> Result<()> 
     let fleet = start(2, &[0, 1])?;
     let node = &fleet.nodes[1];
     node.sh(&format!("for name in mpich openmpi; do mpicc.$name -o $name {WORKLOADS}/ranks.c; done"))?;
-    // The test's hosts share one kernel, so UCX must use no shared memory between them.
+    // Debian 12's MPICH often hangs in `MPI_Finalize` if it has only TCP, also under its own launcher.
     let run = |script: &str| {
-        let settings = "UCX_TLS=tcp,self OMPI_MCA_pml=ob1 OMPI_MCA_btl=tcp,vader,self";
+        let settings = "UCX_TLS=posix,tcp,self OMPI_MCA_pml=ob1 OMPI_MCA_btl=tcp,vader,self";
         node.script(&format!("export {settings}; {script}")).limit(WORKLOAD_LIMIT).ok()
     };
     let mpi4py = format!("/usr/bin/python3 {WORKLOADS}/with_mpi.py");

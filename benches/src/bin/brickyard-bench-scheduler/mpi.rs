@@ -16,7 +16,7 @@ const RANKS: &str = "16";
 const SLOTS: &str = "8";
 /// The hosts share one network namespace, and both libraries avoid its loopback unless they are given it.
 const VARIABLES: [(&str, &str); 5] = [
-    ("UCX_TLS", "tcp,self"),
+    ("UCX_TLS", "posix,tcp,self"),
     ("UCX_NET_DEVICES", "lo"),
     ("OMPI_MCA_pml", "ob1"),
     ("OMPI_MCA_btl", "tcp,vader,self"),
