@@ -10,7 +10,7 @@ use plan::admission::{self, Rejection, Subject};
 use plan::config::gates;
 use plan::config::resources::IMAGE;
 use plan::config::settings::{InForce, Member, Settings};
-use queue::view::{View, host_names, needs_groups};
+use queue::view::{View, host_names};
 use vm::image::Image;
 
 use crate::{Failure, warn};
@@ -48,7 +48,7 @@ pub(crate) fn admit(
         }
         other => other?,
     }
-    let groups = if needs_groups(settings) { users::groups_of(owner)? } else { Vec::new() };
+    let groups = if settings.needs_groups() { users::groups_of(owner)? } else { Vec::new() };
     let hosts =
         if admission::names_hosts(&new.request) { host_names(layout, settings)? } else { BTreeSet::new() };
     let member = Member { name: &owner.name, groups: Some(&groups) };

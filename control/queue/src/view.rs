@@ -45,7 +45,7 @@ pub fn host_names(layout: &Layout, settings: &Settings) -> Result<BTreeSet<Strin
 
 /// Whether the settings can name Unix groups. Otherwise nobody need look them up.
 pub fn needs_groups(settings: &Settings) -> bool {
-    !settings.access_lists.is_empty() || !settings.reservations.is_empty()
+    settings.needs_groups()
 }
 
 /// `None` for a file that is another user's, has just been taken, or is the master's to refuse.
@@ -206,7 +206,7 @@ impl View {
     /// A user whom the database does not know is left out, as by the master.
     pub fn groups_of(&self, uids: impl IntoIterator<Item = u32>) -> Groups {
         let look_up = |uid| Some((uid, users::groups_of(&users::by_uid(uid).ok()??).ok()?));
-        uids.into_iter().filter(|_| needs_groups(&self.settings)).filter_map(look_up).collect()
+        uids.into_iter().filter(|_| self.settings.needs_groups()).filter_map(look_up).collect()
     }
 
     /// The planner's input at the present time.

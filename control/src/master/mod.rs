@@ -64,7 +64,6 @@ use queue::ledger::LedgerFile;
 use queue::message::{Active, MASTER};
 use queue::recover::Follower;
 use queue::snapshot;
-use queue::view::needs_groups;
 
 use crate::config::{MasterConfig, SNAPSHOT_EVERY};
 
@@ -335,7 +334,7 @@ impl Master {
         }
         // After the intake, because a job with newer settings can arrive as soon as the version has risen.
         self.follow_cluster_version()?;
-        if needs_groups(&self.settings) {
+        if self.settings.needs_groups() {
             self.owners.refresh_groups(self.queue.counts().keys().copied());
         }
         // In the order of their numbers, so that one pass follows a chain of jobs to its end.
