@@ -93,7 +93,7 @@ fn qos_row(qos: &Qos) -> Row {
     let description = if qos.name == NORMAL { "Normal QOS default" } else { &qos.name };
     let mut row = Row::from([
         ("Name", qos.name.clone()),
-        ("Descr", if qos.description.is_empty() { description } else { &qos.description }.to_owned()),
+        ("Descr", qos.description.as_deref().unwrap_or(description).to_owned()),
         ("Priority", qos.priority.to_string()),
         ("GraceTime", long_duration(qos.grace.as_secs())),
         ("Preempt", qos.preempt.join(",")),
