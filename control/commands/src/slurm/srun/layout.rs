@@ -281,7 +281,9 @@ mod tests {
         let gpu_kind = Some("a100".into());
         let shares =
             Shares { gpus: vec![2; 2], gpu_kind, memory_bytes: vec![1000 << 20; 2], ..Shares::default() };
-        Shape::new(&read(line).unwrap(), &Job { shares: Some(shares), ..job(&[4, 4], variables) })
+        let mut job = job(&[4, 4], variables);
+        job.shares = Some(shares);
+        Shape::new(&read(line).unwrap(), &job)
     }
 
     #[test]
