@@ -81,6 +81,9 @@ fn main() -> ExitCode {
     if args.get(1).is_some_and(|a| a == commands::drmaa::NAME) {
         return commands::drmaa::main(args.split_off(2));
     }
+    if args.get(1).is_some_and(|a| a == pmi::NAME) {
+        return pmi::main();
+    }
     if args.get(1).is_some_and(|a| a == ha::stage::NAME) {
         return ha::stage::main(args.split_off(2));
     }

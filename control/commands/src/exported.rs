@@ -69,7 +69,7 @@ pub(crate) fn for_new_job(is_slurm_job: bool) -> BTreeMap<String, String> {
         "SLURMD_NODENAME" | STEPS => true,
         "TMPDIR" | "TMP" => is_in_job_directory(value),
         _ if name.starts_with("SGE_") || OF_GRID_ENGINE.contains(&name) => drops_grid_engines,
-        _ => name.starts_with("SLURM_"),
+        _ => name.starts_with("SLURM_") || pmi::is_task_variable(name),
     };
     all.retain(|name, value| !is_stale(name, value));
     all

@@ -12,7 +12,7 @@ use plan::config::settings::{Member, Settings};
 use plan::planner::{self, Assume, Groups, Host, World};
 use plan::request::is_default;
 use plan::{NewJob, Queue, Request};
-use queue::view::{Hosts, needs_groups};
+use queue::view::Hosts;
 
 use crate::warn;
 
@@ -29,7 +29,7 @@ pub(crate) fn warn_if_impossible(layout: &Layout, settings: &Settings, new: &New
 
 /// Whether a queue's own settings let it take a job on some host. That is assumed if the owner's groups are unknown.
 pub(crate) fn may_use(settings: &Settings, queue: &QueueConfig, request: &Request, owner: &Person) -> bool {
-    let groups = if needs_groups(settings) { users::groups_of(owner) } else { Ok(Vec::new()) };
+    let groups = if settings.needs_groups() { users::groups_of(owner) } else { Ok(Vec::new()) };
     groups.ok().is_none_or(|groups| {
         planner::takes(settings, queue, request, Member { name: &owner.name, groups: Some(&groups) })
     })
@@ -46,7 +46,7 @@ pub(crate) fn obstacles(
     if is_default(&*new.request) || !settings.machines.elastic.is_empty() {
         return Ok(Vec::new());
     }
-    let own_groups = needs_groups(settings).then(|| users::groups_of(owner)).transpose()?;
+    let own_groups = settings.needs_groups().then(|| users::groups_of(owner)).transpose()?;
     let groups: Groups = own_groups.map(|groups| (new.uid, groups)).into_iter().collect();
     let mut names = disk::names(&layout.status())?;
     names.retain(|name| files::names::plain_name(name) && !name.starts_with(disk::UNFINISHED));

@@ -43,11 +43,6 @@ pub fn host_names(layout: &Layout, settings: &Settings) -> Result<BTreeSet<Strin
     Ok(names.iter().cloned().collect())
 }
 
-/// Whether the settings can name Unix groups. Otherwise nobody need look them up.
-pub fn needs_groups(settings: &Settings) -> bool {
-    settings.needs_groups()
-}
-
 /// `None` for a file that is another user's, has just been taken, or is the master's to refuse.
 fn if_readable<T>(read: Result<T>) -> Result<Option<T>> {
     match read {

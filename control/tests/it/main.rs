@@ -10,6 +10,7 @@ mod cases;
 mod cluster;
 mod commands;
 mod compatibility;
+mod confinement;
 mod crash;
 mod drmaa;
 mod growth;
@@ -19,6 +20,7 @@ mod jobs;
 mod limits;
 mod login;
 mod moving_in;
+mod options;
 mod parallel;
 mod reference;
 mod sbatch;
@@ -26,6 +28,8 @@ mod short_tasks;
 mod shutdown;
 mod slurm_views;
 mod srun;
+mod ssh_rule;
+mod steps;
 mod usage;
 
 use std::ffi::OsString;
@@ -51,6 +55,10 @@ fn tests() -> Vec<(&'static str, fn())> {
         short_tasks::TESTS,
         shutdown::TESTS,
         slurm_views::TESTS,
+        steps::TESTS,
+        options::TESTS,
+        confinement::TESTS,
+        ssh_rule::TESTS,
     ]
     .into_iter()
     .chain(features)
@@ -70,6 +78,7 @@ fn main() -> ExitCode {
     match first.to_str().unwrap_or_default() {
         "shepherd" => shepherd::main(rest),
         ::commands::drmaa::NAME => ::commands::drmaa::main(rest),
+        "ssh-rule" => ssh_rule::command(&rest),
         growth::COUNTED => growth::counted(rest),
         "init" => daemon(brickyard_control::init(&PathBuf::from(&rest[0]))),
         "master" => logged(|| master::run(&MasterConfig::new(&PathBuf::from(&rest[0])), &Stop::new())),
