@@ -8,7 +8,7 @@ use crate::config::queues::{ParallelEnvironment, QueueConfig};
 use crate::config::reservations::Booking;
 use crate::config::resources::{Kind, QOS, RESERVATION, Resource, Value};
 use crate::config::settings::{Member, Settings};
-use crate::planner::{about_limit, qos_limit};
+use crate::qos_limits::{about_limit, qos_limit};
 use crate::queue::Queue;
 use crate::record::{Job, NewJob};
 use crate::request::Request;

@@ -5,6 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::config::ENTRY_MAX;
+pub use crate::config::resources::is_feature_name;
 
 /// The deepest nesting of parentheses.
 const DEPTH_MAX: usize = 8;
@@ -51,11 +52,6 @@ fn read_terms(rest: &mut &str, depth: usize) -> Option<Constraint> {
             None => return Some(Constraint { terms }),
         }
     }
-}
-
-/// Whether a feature, or any other resource, can have this name. It may have colons after its first character.
-pub fn is_feature_name(name: &str) -> bool {
-    !name.starts_with(':') && files::names::plain_name(&name.replace(':', "_"))
 }
 
 impl Constraint {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+pub use crate::config::gpus::{GPUS_MAX, Gpu};
 use crate::config::hosts::HostConfig;
 use crate::config::policy::Policy;
 use crate::config::resources::{Resource, Value};
@@ -14,8 +15,6 @@ use crate::request::is_default;
 
 /// The numbers of CPUs stay below this.
 pub const CPUS_MAX: u32 = 16_384;
-/// The most GPUs of a host that have a type, files or a NUMA node.
-pub const GPUS_MAX: usize = 1_024;
 
 /// What an agent finds on its host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -164,31 +163,6 @@ impl TryFrom<Vec<Row>> for Topology {
             Some(cpus) if cpus.len() <= CPUS_MAX as usize => Ok(Topology::new(&cpus)),
             _ => Err(format!("a host may have {CPUS_MAX} CPUs")),
         }
-    }
-}
-
-/// A GPU, or a MIG instance of one.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Gpu {
-    /// Its type, such as `a100` or `1g.5gb`. Empty if it is unknown.
-    #[serde(rename = "type", skip_serializing_if = "is_default")]
-    pub kind: String,
-    /// Its device files. MIG instances share the file of their card.
-    #[serde(skip_serializing_if = "is_default")]
-    pub files: Vec<String>,
-    /// Set for a MIG instance, which CUDA knows only by this name.
-    #[serde(skip_serializing_if = "is_default")]
-    pub uuid: String,
-    /// The nearest NUMA node.
-    #[serde(skip_serializing_if = "is_default")]
-    pub node: Option<u32>,
-}
-
-impl Gpu {
-    /// Whether it has the type of a request. The whole name must be the same, in any case.
-    pub fn is_of_kind(&self, kind: &str) -> bool {
-        self.kind.eq_ignore_ascii_case(kind)
     }
 }
 

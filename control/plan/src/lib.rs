@@ -28,6 +28,7 @@ pub mod ids;
 mod lane;
 mod offers;
 pub mod planner;
+mod qos_limits;
 mod queue;
 mod ranges;
 mod readiness;

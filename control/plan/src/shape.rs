@@ -5,7 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::config::SLOTS_MAX;
-use crate::constraint::is_feature_name;
+pub use crate::config::gpus::is_gpu_kind;
 
 /// The most bytes that a job may ask for with each GPU.
 const BYTES_PER_GPU_MAX: u64 = 1 << 44;
@@ -17,7 +17,7 @@ fn is_false(flag: &bool) -> bool {
 
 /// Slurm's forms of a request for GPUs. A host gets the largest number that they give, and at least one.
 ///
-/// The slots come from [`Parallel`](crate::request::Parallel), whose `multiple` is the CPUs of a task.
+/// The slots come from `Parallel`, whose `multiple` is the CPUs of a task.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default)]
 pub struct GpuRequest {
@@ -66,11 +66,6 @@ impl GpuRequest {
         count_fault("GPUs", [self.total, self.per_host, self.per_socket, self.per_task])
             .or_else(|| count_fault("tasks or CPUs for each GPU", [self.tasks_per_gpu, self.cpus_per_gpu]))
     }
-}
-
-/// Whether a type of GPU can have this name. Some MIG profiles have a `+`.
-pub fn is_gpu_kind(name: &str) -> bool {
-    !name.contains(':') && is_feature_name(&name.replace('+', "_"))
 }
 
 /// `--nodes`, for slots that need not be the same on all hosts. Each host gets at least one task.

@@ -382,6 +382,39 @@ mod tests {
     }
 
     #[test]
+    fn a_preempted_job_waits_again_unless_it_may_not() {
+        let exited = Exit { started_ms: Some(0), ..Exit::default() };
+        let evicted = Exit { exit_status: 143, failed: failed::RESCHEDULE, ..exited.clone() };
+        let users = "[[qos]]\nname = 'high'\npreempt = ['low']\n[[qos]]\nname = 'low'";
+        for (asks, rerun, exit, verdict, state) in [
+            ("--qos=low", true, evicted.clone(), Verdict::Requeued, State::Preempted),
+            ("--qos=low", true, exited.clone(), Verdict::Requeued, State::Preempted),
+            ("--qos=low", false, evicted.clone(), Verdict::Deleted, State::Preempted),
+            ("qos=low", true, evicted.clone(), Verdict::Requeued, State::Requeued),
+            ("qos=low", false, evicted.clone(), Verdict::Deleted, State::Failed),
+            ("qos=low", true, exited, Verdict::Done, State::Completed),
+        ] {
+            let mut bench = Bench::with_hosts(&[("users.toml", users)], &[("a", 1)]);
+            bench.submit(NewJob { rerun: Some(rerun), ..bench.job(0, asks) });
+            let key = bench.dispatch()[0];
+            bench.ask(1, "qos=high");
+            bench.dispatch();
+            let Some(Record::Ended { exit, verdict: found, .. }) = bench.queue.report_ended(key, "a", exit)
+            else {
+                panic!()
+            };
+            let (job, run) = bench.queue.live(key).unwrap();
+            let text = line(&bench.settings, &job.new, (key.task, run), &exit, &found).unwrap();
+            let entry = Entry::parse(&text).unwrap();
+            assert_eq!(
+                (&found, entry.state, entry.is_final),
+                (&verdict, state, verdict != Verdict::Requeued)
+            );
+            assert!(entry.slurm.is_none_or(|details| details.qos_name() == "low"));
+        }
+    }
+
+    #[test]
     fn tasks_that_are_deleted_while_they_wait_share_a_line() {
         let mut bench = Bench::with_hosts(&[], &[("h", 1)]);
         let (own, other) =

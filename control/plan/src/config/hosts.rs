@@ -8,10 +8,9 @@ use files::pattern::WILDCARDS;
 use files::text_file::duration;
 use serde::{Deserialize, Deserializer};
 
+use super::gpus::{GPUS_MAX, Gpu, is_gpu_kind};
 use super::maintenance::Window;
 use super::resources::{Resource, Value};
-use crate::hardware::{GPUS_MAX, Gpu};
-use crate::shape::is_gpu_kind;
 
 /// The machine's architecture in Grid Engine's words.
 pub const ARCH: &str = if cfg!(target_arch = "x86_64") {

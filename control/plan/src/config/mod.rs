@@ -3,6 +3,7 @@
 pub mod compatibility;
 pub mod elastic;
 pub mod gates;
+pub mod gpus;
 pub mod hosts;
 pub mod machines;
 pub mod mail;

@@ -22,6 +22,11 @@ pub fn replaces_login_limit(name: &str) -> bool {
     matches!(name.split_once('_'), Some(("h" | "s", "memorylocked" | "descriptors" | "maxproc" | "locks")))
 }
 
+/// Whether a feature, or any other resource, can have this name. It may have colons after its first character.
+pub fn is_feature_name(name: &str) -> bool {
+    !name.starts_with(':') && files::names::plain_name(&name.replace(':', "_"))
+}
+
 /// The request that runs a job in a VM.
 pub const IMAGE: &str = "image";
 /// The request that names a job's QOS, unless the site has a resource of this name.

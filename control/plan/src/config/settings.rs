@@ -24,9 +24,8 @@ use super::qos::{self, Qos};
 use super::queues::{self, Checkpoint, ParallelEnvironment, QueueConfig, QueuesFile};
 use super::quota_sets::QuotaSet;
 use super::reservations::Booking;
-use super::resources::{self, Kind, Relation, Resource, Value};
+use super::resources::{self, Kind, Relation, Resource, Value, is_feature_name};
 use super::users::{self, Project, UserConfig, UsersFile};
-use crate::constraint::is_feature_name;
 
 /// The files, each with its text in a new cluster.
 pub(crate) const STOCK: [(&str, &str); 5] = [

@@ -6,13 +6,13 @@ use super::cluster::{Closure, Cluster};
 use super::load::{Load, NEVER, end_ms};
 use super::need::{Need, Obstacle};
 use super::place::{self, Bounds, closure_in_the_way, least_per_host, room, within_units};
-use super::qos::about_limit;
 use super::quota::Quota;
 use super::quota_sets::Budget;
 use super::{Pass, World};
 use crate::config::SLOTS_MAX;
 use crate::config::elastic::Elastic;
 use crate::config::queues::AllocationRule;
+use crate::qos_limits::about_limit;
 use crate::{Job, NewJob};
 
 /// Names shown for one obstacle or dependency.

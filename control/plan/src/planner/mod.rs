@@ -20,7 +20,6 @@ mod need;
 mod order;
 mod place;
 mod preempt;
-mod qos;
 mod quota;
 mod quota_sets;
 mod reserve;
@@ -52,8 +51,6 @@ pub use cluster::{InstanceView, instances};
 pub use explain::{Assume, explain, verify};
 pub use need::{duration_s, takes};
 pub use order::{Rank, ranks};
-pub(crate) use qos::about_limit;
-pub use qos::qos_limit;
 pub use quota_sets::{Counter, Counters};
 pub use suitability::{hosts_offering, instances_offering};
 pub use suspend::interventions;
@@ -63,6 +60,8 @@ pub use waiting::{Waiting, why_waiting};
 use crate::config::DISPATCH_MAX;
 use crate::config::resources::Resource;
 use crate::config::settings::{Member, Settings};
+use crate::qos_limits::Amounts;
+pub use crate::qos_limits::qos_limit;
 use crate::{Allocation, Delivery, Job, JobId, NewJob, Queue, Ranges, Record, Request, RunKey};
 use cluster::Cluster;
 use load::{Holding, Load};
@@ -141,6 +140,14 @@ impl<'a> World<'a> {
             .filter(move |(key, _)| !ended.contains(key))
             .map(|(_, run)| (&run.allocation, run.since_ms));
         runs.chain(self.vms.iter().map(|vm| (&vm.allocation, vm.since_ms)))
+    }
+
+    /// What an allocation counts against the limits of its QOS.
+    fn amounts(&self, allocation: &Allocation) -> Amounts {
+        Amounts::of(allocation, |host| {
+            let fixed = self.settings.host(host).and_then(|config| config.slots);
+            fixed.or(self.hosts.get(host).map(|host| host.slots)).unwrap_or(0)
+        })
     }
 
     fn member(&self, new: &'a NewJob) -> Member<'a> {

@@ -95,7 +95,7 @@ impl Demand {
         }
     }
 
-    pub fn of_memory(request: &Request, names: &[&str]) -> Demand {
+    fn of_memory(request: &Request, names: &[&str]) -> Demand {
         let mut demand = Demand::default();
         for name in names {
             demand.include(request, name, Scope::Slot, request.amount(name).unwrap_or(0));

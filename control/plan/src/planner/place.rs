@@ -8,13 +8,13 @@ use super::cluster::{Closure, Cluster};
 use super::divide::{self, Division, Extent};
 use super::load::{Load, end_ms};
 use super::need::{Candidate, Choice, Need, Obstacle, duration_s};
-use super::qos::{Allowance, Amounts, has_limits};
 use super::quota::Quota;
 use super::quota_sets::Budget;
 use super::reserve::Reservation;
 use super::units::{Owners, Stock};
 use crate::NewJob;
 use crate::config::queues::AllocationRule;
+use crate::qos_limits::{Allowance, Amounts, has_limits};
 
 /// What a job has to fit into.
 #[derive(Clone, Copy)]
@@ -197,8 +197,7 @@ pub(super) fn qos_obstacle(
     let allowance = has_limits(need.terms.qos).then(|| allowance(need, bounds))?;
     allowance.exceeded(|| Amounts::least(need.request)).or_else(|| {
         let unlimited = place_within(cluster, need, bounds, &Allowance::default())?;
-        let reason =
-            allowance.exceeded(|| Amounts::of(cluster.world, &bounds.outline(cluster, need, &unlimited)));
+        let reason = allowance.exceeded(|| cluster.world.amounts(&bounds.outline(cluster, need, &unlimited)));
         reason.filter(|_| place(cluster, need, bounds).is_none())
     })
 }
@@ -217,8 +216,7 @@ fn place_within(
 ) -> Option<Placement> {
     let placed = need.choices.iter().enumerate().filter_map(|(index, choice)| {
         let shares = place_in(cluster, need, choice, bounds, allowance)?;
-        let amounts =
-            || Amounts::of(cluster.world, &bounds.outline(cluster, need, &placement(index, &shares)));
+        let amounts = || cluster.world.amounts(&bounds.outline(cluster, need, &placement(index, &shares)));
         if allowance.exceeded(amounts).is_some() {
             return None;
         }

@@ -3,13 +3,11 @@
 
 use super::testing::Bench;
 use super::{Waiting, why_waiting};
-use crate::accounting::{self, Entry};
 use crate::admission::{self, Subject};
 use crate::config::settings::Member;
 use crate::config::testing::parse;
 use crate::record::failed;
-use crate::slurm::State;
-use crate::{Command, Exit, JobId, NewJob, Record, RunKey, Switch, TaskRange, Verdict};
+use crate::{Command, Exit, JobId, NewJob, RunKey, Switch, TaskRange};
 
 const PREEMPTING: &str = "[[qos]]\nname = 'high'\npreempt = ['normal', 'low']\n[[qos]]\nname = 'low'\ngrace = '30s'\n\
     [[qos]]\nname = 'other'";
@@ -172,34 +170,6 @@ fn each_task_of_an_array_evicts_for_itself_within_its_limits() {
         assert_eq!(started(&mut bench), [2]);
     }
     assert_eq!(victims(&bench), []);
-}
-
-#[test]
-fn a_preempted_job_waits_again_unless_it_may_not() {
-    let exited = Exit { started_ms: Some(0), ..Exit::default() };
-    for (asks, rerun, exit, verdict, state) in [
-        ("--qos=low", true, evicted(), Verdict::Requeued, State::Preempted),
-        ("--qos=low", true, exited.clone(), Verdict::Requeued, State::Preempted),
-        ("--qos=low", false, evicted(), Verdict::Deleted, State::Preempted),
-        ("qos=low", true, evicted(), Verdict::Requeued, State::Requeued),
-        ("qos=low", false, evicted(), Verdict::Deleted, State::Failed),
-        ("qos=low", true, exited, Verdict::Done, State::Completed),
-    ] {
-        let mut bench = Bench::with_hosts(&[("users.toml", PREEMPTING)], &[("a", 1)]);
-        bench.submit(NewJob { rerun: Some(rerun), ..bench.job(0, asks) });
-        let key = bench.dispatch()[0];
-        bench.ask(1, "qos=high");
-        bench.dispatch();
-        let Some(Record::Ended { exit, verdict: found, .. }) = bench.queue.report_ended(key, "a", exit)
-        else {
-            panic!()
-        };
-        let (job, run) = bench.queue.live(key).unwrap();
-        let line = accounting::line(&bench.settings, &job.new, (key.task, run), &exit, &found).unwrap();
-        let entry = Entry::parse(&line).unwrap();
-        assert_eq!((&found, entry.state, entry.is_final), (&verdict, state, verdict != Verdict::Requeued));
-        assert!(entry.slurm.is_none_or(|details| details.qos_name() == "low"));
-    }
 }
 
 #[test]

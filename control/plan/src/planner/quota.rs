@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use super::World;
 use super::need::Choice;
-use super::qos::Tallies;
 use super::quota_sets::Counters;
 use crate::config::settings::Settings;
+use crate::qos_limits::Tallies;
 use crate::{Allocation, NewJob};
 
 #[derive(Debug, Default)]
@@ -40,7 +40,7 @@ impl<'a> Quota<'a> {
 
     pub fn add(&mut self, world: World<'_>, new: &NewJob, allocation: &Allocation) {
         self.counters.add(world, new, allocation);
-        self.qos.add(world, new, allocation);
+        self.qos.add(self.settings, new, allocation, || world.amounts(allocation));
         let (user, slots) = (self.users.entry(new.uid).or_default(), allocation.slots());
         user.runs += 1;
         user.slots += slots;

@@ -1,10 +1,10 @@
 //! The QOS and the reservation under which a job would run, or why it may not start at all.
 
 use super::World;
-use super::qos::{self, qos_limit};
 use crate::NewJob;
 use crate::config::qos::Qos;
 use crate::config::reservations::Booking;
+use crate::qos_limits::{about_limit, qos_limit};
 
 /// What keeps a job from starting on any host.
 #[derive(Debug, Clone)]
@@ -44,7 +44,7 @@ impl<'a> Terms<'a> {
             return bar("QOSNotAllowed", format!("the user may not use the QOS \"{name}\""));
         }
         if let Some(reason) = qos_limit(settings, new) {
-            return bar(reason, qos::about_limit(qos, reason));
+            return bar(reason, about_limit(qos, reason));
         }
         let wall_s = qos.max_wall.map(|wall| wall.as_secs());
         let Some(name) = settings.reservation_name(&new.request) else {

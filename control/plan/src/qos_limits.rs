@@ -2,8 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::World;
-use super::need::Demand;
 use crate::config::qos::{Limits, Qos};
 use crate::config::resources::RESERVE_MEMORY;
 use crate::config::settings::Settings;
@@ -11,7 +9,7 @@ use crate::{Allocation, NewJob, Request, Share};
 
 /// What a job takes, or what the jobs in one scope have taken.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Amounts {
+pub(crate) struct Amounts {
     cpus: u64,
     gpus: u64,
     memory: u64,
@@ -27,20 +25,21 @@ impl Amounts {
         let slots = request.slots().0;
         let least_hosts = u64::from(request.least_hosts());
         let gpus = request.least_gpus();
-        let demand = Demand::of_memory(request, &RESERVE_MEMORY);
+        let reserved = |name: &str| {
+            let times = if request.per_host.contains(name) { least_hosts } else { slots.into() };
+            request.amount(name).unwrap_or(0).saturating_mul(times)
+        };
         let memory = match request.gpus.as_ref().and_then(|asked| asked.bytes_per_gpu) {
             Some(bytes) => bytes.saturating_mul(gpus),
-            None => demand.amount(slots, true).max(demand.per_host.saturating_mul(least_hosts)),
+            None => RESERVE_MEMORY.into_iter().map(reserved).max().unwrap_or(0),
         };
         Amounts { cpus: slots.into(), gpus, memory, jobs: 1, hosts: BTreeSet::new(), least_hosts }
     }
 
     /// An exclusive run counts with all slots of its hosts.
-    pub fn of(world: World<'_>, allocation: &Allocation) -> Amounts {
+    pub fn of(allocation: &Allocation, slots_of: impl Fn(&str) -> u32) -> Amounts {
         let cpus = |share: &Share| {
-            let fixed = || world.settings.host(&share.host).and_then(|host| host.slots);
-            let all = || fixed().or(world.hosts.get(&share.host).map(|host| host.slots)).unwrap_or(0);
-            u64::from(if allocation.exclusive { all().max(share.slots) } else { share.slots })
+            u64::from(if allocation.exclusive { slots_of(&share.host).max(share.slots) } else { share.slots })
         };
         let shares = allocation.shares.iter();
         Amounts {
@@ -131,7 +130,7 @@ fn scopes(qos: &Qos, new: &NewJob) -> impl Iterator<Item = (Scope, Limits)> + us
 }
 
 /// Whether a QOS limits what its jobs take.
-pub(super) fn has_limits(qos: &Qos) -> bool {
+pub(crate) fn has_limits(qos: &Qos) -> bool {
     qos.max_jobs_per_user.is_some()
         || [qos.per_job, qos.per_user, qos.per_project, qos.total] != [Limits::default(); 4]
 }
@@ -154,7 +153,7 @@ pub(crate) fn about_limit(qos: &Qos, reason: &str) -> String {
 
 /// What the runs of each QOS have taken.
 #[derive(Debug, Default)]
-pub(super) struct Tallies {
+pub(crate) struct Tallies {
     by_qos: BTreeMap<String, BTreeMap<Scope, Amounts>>,
     nothing: Amounts,
 }
@@ -168,10 +167,17 @@ impl Tallies {
         }
     }
 
-    pub fn add(&mut self, world: World<'_>, new: &NewJob, allocation: &Allocation) {
+    /// `amounts` is called only if the run's QOS has limits.
+    pub fn add(
+        &mut self,
+        settings: &Settings,
+        new: &NewJob,
+        allocation: &Allocation,
+        amounts: impl FnOnce() -> Amounts,
+    ) {
         let Some(tallies) = self.by_qos.get_mut(allocation.qos_name()) else { return };
-        let Some(qos) = world.settings.qos.get(allocation.qos_name()) else { return };
-        let amounts = Amounts::of(world, allocation);
+        let Some(qos) = settings.qos.get(allocation.qos_name()) else { return };
+        let amounts = amounts();
         for (scope, _) in scopes(qos, new).filter(|(scope, _)| *scope != Scope::Job) {
             tallies.entry(scope).or_default().add(&amounts);
         }
@@ -196,7 +202,7 @@ struct Gauge<'a> {
 
 /// The limits of one job, each with what counts against it. The default has none.
 #[derive(Debug, Default)]
-pub(super) struct Allowance<'a>(Vec<Gauge<'a>>);
+pub(crate) struct Allowance<'a>(Vec<Gauge<'a>>);
 
 impl Allowance<'_> {
     /// The limit that the job would exceed. `amounts` is called only if there are limits.
