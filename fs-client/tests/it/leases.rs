@@ -6,7 +6,7 @@ use std::time::Duration;
 use brickyard_fs_client::{ClientConfig, FallocateMode, OpenOptions};
 use tokio::time::timeout;
 use wire::id::{DirCookie, Ino};
-use wire::meta::{AttrChanges, FsRequest, MAX_INLINE_BYTES, SetTime, Timestamp};
+use wire::meta::{AttrChanges, FsRequest, LeaseRequest, MAX_INLINE_BYTES, SetTime, Timestamp};
 
 use crate::cluster::{Cluster, FIRST, pattern, read_write, until};
 use crate::holds::{is_acquire, is_flush};
@@ -194,6 +194,32 @@ async fn a_lease_is_not_released_before_the_commit() {
     cluster.world.heal();
     assert_eq!(read.await, b"hello");
     writer.shutdown().await.unwrap();
+    reader.shutdown().await.unwrap();
+}
+
+/// A lease that ends with its session changes the ctime, and a backup would then take the file for changed.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shutdown_waits_for_a_release_in_flight() {
+    let cluster = Cluster::start().await;
+    let closes_every = Duration::from_millis(1);
+    let attempt_timeout = Duration::from_secs(20);
+    let config = ClientConfig { closes_every, attempt_timeout, ..cluster.patient_config() };
+    let writer = cluster.client_with(config).await;
+    let file = create(&writer, "f").await;
+    let ino = file.ino();
+    writer.write_at(&file, 0, b"hello").await.unwrap();
+    writer.sync_all().await.unwrap();
+    let ctime = writer.getattr(ino).await.unwrap().ctime;
+    let is_release = |request: &FsRequest| matches!(request, FsRequest::Lease(LeaseRequest::Release(_)));
+    let held = cluster.namespace.hold_requests(is_release);
+    writer.release(file).await.unwrap();
+    held.until_caught().await;
+    let mut shutdown = std::pin::pin!(writer.shutdown());
+    assert!(timeout(Duration::from_millis(300), &mut shutdown).await.is_err());
+    drop(held);
+    shutdown.await.unwrap();
+    let reader = cluster.client().await;
+    assert_eq!(reader.getattr(ino).await.unwrap().ctime, ctime);
     reader.shutdown().await.unwrap();
 }
 

@@ -117,7 +117,7 @@ impl Client {
             self.files.table.active().iter().for_each(|inode| self.files.release_if_clean(inode));
             self.namespace().release_delegations();
             let namespace = self.namespace().clone();
-            self.finish_by(deadline, "the namespace", async move { namespace.send_notices().await }).await?;
+            self.finish_by(deadline, "the namespace", async move { namespace.drain_notices().await }).await?;
             let frozen =
                 self.rpc().session.freeze().then(|| Frozen { client: self, _paused_merges: paused.clone() });
             let awaited = match (frozen, self.files.unsettled().or_else(|| self.namespace().unsettled())) {

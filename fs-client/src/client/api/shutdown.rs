@@ -50,9 +50,9 @@ impl Client {
             synced = Err(Error::Unwritten { bytes, files: 1, changes: 0, why });
         }
         let until = Instant::now() + patience.min(rpc.config.attempt_timeout);
-        // The namespace has every file trimmed whose lease ends with its session.
+        // A file whose lease ends with its session is trimmed, and gets a new ctime.
         self.files.table.active().iter().for_each(|inode| self.files.release_if_idle(inode));
-        if !matches!(timeout_at(until, self.namespace().send_notices()).await, Ok(Ok(()))) {
+        if !matches!(timeout_at(until, self.namespace().drain_notices()).await, Ok(Ok(()))) {
             tracing::debug!("could not release the write leases before the session ends");
         }
         if let Err(error) = rpc.close_session(until).await {

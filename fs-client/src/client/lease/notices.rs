@@ -48,6 +48,8 @@ pub(crate) struct Notices {
     pending: Notify,
     /// Batches go out one at a time, so that they arrive in order.
     sending: tokio::sync::Mutex<()>,
+    /// Shared by the calls that have taken releases from the queue.
+    releasing: tokio::sync::RwLock<()>,
 }
 
 /// The namespace distinguishes only execution from other access.
@@ -102,7 +104,8 @@ impl Notices {
     /// Whether no notice is queued or in flight.
     pub(super) fn are_sent(&self) -> bool {
         let state = locked(&self.state);
-        state.changed.is_empty() && state.released.is_empty() && self.sending.try_lock().is_ok()
+        let is_any_in_flight = self.sending.try_lock().is_err() || self.releasing.try_write().is_err();
+        state.changed.is_empty() && state.released.is_empty() && !is_any_in_flight
     }
 
     /// The files that the namespace may have as open, for a successor process.
@@ -195,6 +198,7 @@ impl Namespace {
 
     /// Sends all notices now.
     pub(crate) async fn send_notices(&self) -> Result<(), Error> {
+        let _in_flight = self.notices.releasing.read().await;
         let released = locked(&self.notices.state).take_released(|ino| self.rpc.abandoned.has(ino));
         let mut batch = Batch { notices: &self.notices, changed: Vec::new(), released };
         self.send_opens().await?;
@@ -205,6 +209,12 @@ impl Namespace {
             batch.released.truncate(left);
         }
         Ok(())
+    }
+
+    /// Sends all notices, and also waits for the releases that another call has taken from the queue.
+    pub(crate) async fn drain_notices(&self) -> Result<(), Error> {
+        drop(self.notices.releasing.write().await);
+        self.send_notices().await
     }
 
     pub(super) async fn keep_sending_notices(self: Arc<Self>) {
