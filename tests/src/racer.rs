@@ -1,12 +1,21 @@
 //! `brickyard-racer data|turns DIRECTORY LOGS NUMBER SEED STEPS`: one worker of [`brickyard_tests::race`].
 
 use std::path::Path;
+use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
 use brickyard_tests::race::turns;
 use brickyard_tests::race::worker::Worker;
 
-fn main() -> Result<()> {
+/// Tests that kill a mount expect the workers to fail. The message is one line, so that it does not hide the test's own.
+fn main() -> ExitCode {
+    let Err(error) = work() else { return ExitCode::SUCCESS };
+    let line = format!("racer: {error:#}\n");
+    eprint!("{line}");
+    ExitCode::FAILURE
+}
+
+fn work() -> Result<()> {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let [race, dir, logs, number, seed, steps] = &args[..] else {
         bail!("usage: brickyard-racer data|turns DIRECTORY LOGS NUMBER SEED STEPS")

@@ -177,6 +177,9 @@ fn three_lost_servers_are_restored_from_a_backup() -> Result<()> {
         writer.join().ok().context("the writer panicked")?.and(before)
     })?;
     workload.after_backup()?;
+    // A removal that is in flight at the loss takes effect after the restore, and job 3 then counts as ended.
+    workload.until(&format!("cd {ROOT}/jobs; test -e ids/3 -o -e spool/3 || echo removed"), "removed")?;
+    workload.sh(&format!("sync {ROOT}/jobs/ids {ROOT}/jobs/spool"))?;
     cluster.add_brick(2)?;
     let (host, program) = (cluster.namespace.host().clone(), binary()?);
     let listen = cluster.namespace_address().to_string();

@@ -222,6 +222,8 @@ fn rows_of_a_database_cost_the_link_less_than_twice_their_bytes() -> Result<()> 
         format!("UPDATE t SET v = randomblob({ROW_BYTES}) WHERE k IN ({row} * 10, ({row} + {rows}) * 10);\n")
     };
     sqlite(&(1..=rows).step_by(2).map(update).collect::<String>())?;
+    // The leader keeps a removed file for a second, and a resync would copy the last journals.
+    wait::until_true("the journals are freed", LIMIT, || Ok(cluster.status()?["orphans"] == 0))?;
     let (changed, moved) = (rows * ROW_BYTES, on_the_link_until_whole(&cluster)?);
     eprintln!("{changed} bytes changed, {moved} bytes moved");
     ensure!(

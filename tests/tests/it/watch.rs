@@ -116,7 +116,7 @@ fn the_watch_is_in_no_bodys_way() -> Result<()> {
     cluster.finish()
 }
 
-/// The mount is exclusive, so its kernel keeps names, attributes and pages, and updates them only after the mount's reply.
+/// The kernel of an exclusive mount updates its attributes and pages only after the reply to a change.
 #[test]
 fn a_change_is_visible_when_its_event_arrives() -> Result<()> {
     type Change = fn(&Path, u32) -> std::io::Result<()>;
