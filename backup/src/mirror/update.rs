@@ -282,7 +282,8 @@ impl Update<'_> {
         let Some(ranges) = self.stale_ranges(inode, &pair)? else {
             return self.set_attributes(slot.path, &copy, &attributes);
         };
-        let (from, file) = (original.open_for_reading()?, File::options().write(true).open(copy.handle())?);
+        let from = original.open_for_reading()?;
+        let file = File::options().write(true).open(copy.handle())?;
         let patched = fs::patch(&from, &file, &ranges, &mut |bytes| self.count(bytes));
         let attributes = match &patched {
             Ok(()) => attributes,
@@ -343,7 +344,8 @@ impl Update<'_> {
         let (directory, name) =
             pool.as_ref().map_or((slot.parent, slot.name), |pool| (pool, OsStr::new(REPLACEMENT)));
         remove(directory, name)?;
-        let (from, size) = (original.open_for_reading()?, original.meta.len());
+        let from = original.open_for_reading()?;
+        let size = original.meta.len();
         let copy =
             fs::create_file(directory, name, |to| fs::fill(&from, to, size, &mut |bytes| self.count(bytes)))?;
         if has_previous {

@@ -20,7 +20,8 @@ pub fn by_job(entries: impl IntoIterator<Item = Entry>) -> BTreeMap<JobId, Outco
 
 /// The outcome in the accounting lines of one job that is over.
 fn of_entries(entries: &[Entry]) -> Option<Outcome> {
-    let (last, mut outcome) = (entries.last()?, Outcome::default());
+    let last = entries.last()?;
+    let mut outcome = Outcome::default();
     let Some(task_count) = last.slurm.as_ref().map(|details| details.task_count) else {
         // A task of `qsub` that is deleted while it waits leaves no line, so an array cannot prove its success.
         let side = if last.state == State::Completed { &mut outcome.succeeded } else { &mut outcome.failed };

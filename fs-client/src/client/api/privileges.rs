@@ -86,7 +86,8 @@ impl Client {
                 }
                 let session = self.rpc().session.id();
                 let attr = self.get_attr(ino).await?;
-                let (mode, checked) = (attr.mode, Ownership::with_permissions(&attr));
+                let mode = attr.mode;
+                let checked = Ownership::with_permissions(&attr);
                 if without(mode) == mode {
                     return Ok(());
                 }

@@ -269,7 +269,8 @@ impl<S: Source> CachedFile<S> {
             content.map_or_else(|| self.foreign_writes(size), |content| content.foreign_writes);
         let has_size = {
             // A write that was in progress may have ended since.
-            let (view, progress) = (self.view(), self.inode.state().progress());
+            let view = self.view();
+            let progress = self.inode.state().progress();
             size = if foreign_writes == Some(progress.foreign_writes) { progress.size } else { size };
             view.has_size(size, foreign_writes)
         };
@@ -463,7 +464,8 @@ impl<S: Source> CachedFile<S> {
     /// Records a change, unless a reader holds the size. Returns the drop that has to precede the reply.
     pub(super) fn try_record(&self, change: Change) -> Poll<Option<Purge>> {
         let progress = self.inode.state().progress();
-        let (mut view, now) = (self.view(), Instant::now());
+        let mut view = self.view();
+        let now = Instant::now();
         if view.holds(change, now) {
             return Poll::Pending;
         }

@@ -234,11 +234,14 @@ impl<S: Source> PageCache<S> {
         let mut table = locked(&self.table);
         let Some((file, handles)) = table.open.get_mut(&ino) else { return };
         *handles -= 1;
-        let (is_last, mut view) = (*handles == 0, file.view());
+        let is_last = *handles == 0;
+        let mut view = file.view();
         if was_delivered {
             view.confirm_open();
         }
-        let (token, sizes, unapplied) = (view.token(), view.sizes(), view.unapplied_attributes());
+        let token = view.token();
+        let sizes = view.sizes();
+        let unapplied = view.unapplied_attributes();
         drop(view);
         if !is_last {
             return;

@@ -153,7 +153,8 @@ impl Adapter {
         {
             return self.lent.reply_attr(reply, how, attr);
         }
-        let (pages, lent) = (self.pages.clone(), self.lent.clone());
+        let pages = self.pages.clone();
+        let lent = self.lent.clone();
         self.spawn(reply, |client, reply| async move {
             let found = match known {
                 Some(attr) => Ok(attr),

@@ -24,7 +24,8 @@ const LOOK: Duration = Duration::from_secs(1);
 
 /// Waits for more events. If the namespace is unreachable, it pauses and returns without any.
 async fn fetch(source: &Source, watch: &WatchHandle) -> Result<(), Error> {
-    let (after, wait) = (watch.after(), locked(&watch.polls).begin());
+    let after = watch.after();
+    let wait = locked(&watch.polls).begin();
     match source.events(watch.dir, Some(after), wait).await {
         Ok(told) => {
             if told.changes.is_empty() {
@@ -113,7 +114,8 @@ impl Adapter {
     }
 
     fn stat_watch(&self, (dir, thread): (Ino, u32), extended: bool, reply: Reply) {
-        let (lent, is_own) = (self.lent.clone(), self.kernel.is_own_thread(thread));
+        let lent = self.lent.clone();
+        let is_own = self.kernel.is_own_thread(thread);
         self.spawn(reply, |client, reply| async move {
             let attr = match client.getattr(dir).await {
                 Ok(dir) => attr_of(&dir),
@@ -132,7 +134,8 @@ impl Adapter {
         if flags & OFlags::RWMODE != OFlags::RDONLY || flags.contains(OFlags::TRUNC) {
             return reply.error(Errno::PERM);
         }
-        let (watches, source) = (self.watches.clone(), self.source(&reply));
+        let watches = self.watches.clone();
+        let source = self.source(&reply);
         self.spawn(reply, |_, reply| async move {
             match source.events(dir, None, Duration::ZERO).await {
                 Ok(now) => {
@@ -151,7 +154,8 @@ impl Adapter {
         let Some(watch) = self.watches.get(handle) else { return reply.error(Errno::BADF) };
         let waits = !OFlags::from_bits_retain(flags).contains(OFlags::NONBLOCK);
         let (reply, cancel) = reply.later_unless_interrupted(self.interrupts());
-        let (source, mut ending) = (self.source(&reply), self.ending.subscribe());
+        let source = self.source(&reply);
+        let mut ending = self.ending.subscribe();
         self.client.runtime().spawn(async move {
             let mut looked = false;
             loop {

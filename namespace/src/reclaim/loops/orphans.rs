@@ -33,7 +33,8 @@ const LARGE_FILE_BYTES: u64 = 1 << 20;
 
 /// Runs until the leader term ends.
 pub async fn run(reclaim: Arc<Reclaim>, mut stop: Stop) {
-    let (mut throttle, mut pause) = (Throttle::default(), OWN_USE_REPORTED_WITHIN);
+    let mut throttle = Throttle::default();
+    let mut pause = OWN_USE_REPORTED_WITHIN;
     loop {
         tokio::select! {
             () = stopped(&mut stop) => return,
