@@ -564,6 +564,27 @@ def an_earlier_store_does_not_undo_a_direct_write():
     return get("file").count(b"c")
 
 
+@on_one_mount([0, 0])
+def a_program_starts_while_its_lock_is_closed():
+    """`execve` closes the descriptor, and the mount then looks for the process's mappings."""
+    program = """
+import fcntl, mmap, os, sys
+data = open("data", "r+b")
+mapping = mmap.mmap(data.fileno(), 0)
+mapping[0] = 1
+os.set_inheritable(data.fileno(), True)
+lock = open("lock", "w")
+getattr(fcntl, sys.argv[1])(lock, fcntl.LOCK_EX)
+os.waitpid(os.posix_spawn("/bin/true", ["true"], {}), 0)
+os.execv("/bin/true", ["true"])
+"""
+    put("data", bytes(PAGE))
+    return [
+        subprocess.Popen([sys.executable, "-c", program, kind]).wait(timeout=60)
+        for kind in ("flock", "lockf")
+    ]
+
+
 @on_one_mount(b"text")
 def a_direct_descriptor_can_be_mapped():
     put("file", b"text")

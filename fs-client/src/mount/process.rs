@@ -44,6 +44,17 @@ impl Process {
     }
 }
 
+/// Whether a thread has a program in its memory. It has none while `execve` closes its descriptors, and while it exits.
+/// `None` if it has ended.
+pub(super) fn has_code(thread: u32) -> Option<bool> {
+    read(thread, "status").map(|status| shows_code(&status))
+}
+
+fn shows_code(status: &str) -> bool {
+    let size = status.lines().find_map(|line| line.strip_prefix("VmExe:"));
+    size.is_some_and(|size| size.trim() != "0 kB")
+}
+
 /// The supplementary groups of a thread. `None` if it has ended, or acts for another user than `uid`, as an NFS server does.
 pub(super) fn supplementary_groups(thread: u32, uid: u32) -> Option<Vec<u32>> {
     parse_groups(&read(thread, "status")?, uid)
@@ -94,6 +105,13 @@ mod tests {
         let pids: Vec<u32> =
             Process::of(thread).into_iter().flat_map(Process::lineage).map(|p| p.pid).collect();
         assert_eq!(pids[..2], [std::process::id(), std::os::unix::process::parent_id()]);
+    }
+
+    #[test]
+    fn a_thread_has_no_code_between_two_programs() {
+        assert_eq!(has_code(std::process::id()), Some(true));
+        assert!(!shows_code("Name:\tsh\nVmExe:\t       0 kB\n"));
+        assert!(!shows_code("Name:\tsh\nThreads:\t1\n"));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{AtFlags, CWD, FileType, Statx, StatxFlags, statx};
 use wire::id::Ino;
 
-use super::table;
+use super::{process, table};
 
 /// A file that a process has mapped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,8 +28,11 @@ pub(super) struct Holding {
 
 /// `None` if the mount cannot see the thread.
 pub(super) fn mappings(thread: u32, device: &str) -> Option<Vec<Mapping>> {
-    let maps = std::fs::read(format!("/proc/{thread}/maps")).ok()?;
-    Some(String::from_utf8_lossy(&maps).lines().filter_map(|line| parse_mapping(line, device)).collect())
+    // Reading `maps` waits for an `execve`, which waits for the `FLUSH` of each descriptor that it closes.
+    if !process::has_code(thread)? {
+        return Some(Vec::new());
+    }
+    Some(process::read(thread, "maps")?.lines().filter_map(|line| parse_mapping(line, device)).collect())
 }
 
 fn parse_mapping(line: &str, device: &str) -> Option<Mapping> {
