@@ -144,6 +144,7 @@ impl Master {
         let has_machines = is_due(&mut self.cleanup.machines_due, MACHINES_EVERY, now);
         let pass = Pass {
             now,
+            rollbacks: self.rollbacks,
             used: self.queue.accepted.clone(),
             closed: self.closed.ranges(),
             unspooled: self.cleanup.unspooled.clone(),
@@ -199,6 +200,21 @@ mod tests {
         }
         master.sweep(Instant::now() + STEPS_EVERY).unwrap();
         assert_eq!(files::disk::names(&dir).unwrap(), ["1.1.1"]);
+    }
+
+    #[test]
+    fn a_pass_from_before_a_rollback_removes_nothing() {
+        for (count, is_kept) in [("0", false), ("1", true)] {
+            let (_dir, layout) = cluster();
+            let mut master = Master::for_test(&layout, files::disk::Disk::default()).unwrap();
+            let job = JobId(7);
+            std::fs::write(layout.spooled(job), "submission").unwrap();
+            master.cleanup.drop_job(job);
+            let flags = rustix::fs::XattrFlags::empty();
+            rustix::fs::setxattr(layout.root(), files::rollback::COUNT, count.as_bytes(), flags).unwrap();
+            master.sweep(Instant::now()).unwrap();
+            assert_eq!(layout.spooled(job).exists(), is_kept);
+        }
     }
 
     #[test]

@@ -7,6 +7,8 @@
 //! 1. A number expires only after it has been closed for longer than `qsub` uses a claim
 //!    (`a_claim_is_closed_after_half_an_hour_and_abandoned_after_an_hour`).
 //! 2. A pass gives each tree a bounded time, and the next pass goes on behind the last one that it has reached.
+//! 3. A pass removes nothing once the mount shows a rollback of the namespace, which brings back files that are needed
+//!    (`a_pass_from_before_a_rollback_removes_nothing`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -16,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use files::disk::{self, Disk, UNFINISHED};
 use files::layout::Layout;
-use files::{At, Result, WarnOnce, drop_box, staging, tree};
+use files::{At, Result, WarnOnce, drop_box, rollback, staging, tree};
 use plan::ids::plain_number;
 use plan::{JobId, Ranges};
 use queue::claims;
@@ -40,6 +42,8 @@ const RETRY_AFTER: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(super) struct Pass {
     pub now: Instant,
+    /// The count of rollbacks at the start of the term.
+    pub rollbacks: u64,
     /// The job numbers that the journal has. `first-id` is its first gap.
     pub used: Ranges,
     /// The numbers in `closed/ranges`.
@@ -104,7 +108,7 @@ impl Sweeper {
     /// One pass.
     pub fn run(
         &mut self,
-        Pass { now, used, closed, unspooled, dropped, jobs, vm_leftovers }: Pass,
+        Pass { now, rollbacks, used, closed, unspooled, dropped, jobs, vm_leftovers }: Pass,
     ) -> Outcome {
         let mut outcome = Outcome { expired: self.find_gaps(closed, &used, now), spooled: Vec::new() };
         self.dropped.extend(dropped.into_iter().map(|job| self.layout.spooled(job)));
@@ -119,7 +123,9 @@ impl Sweeper {
         if let Some(error) = searches.into_iter().find_map(Result::err) {
             self.warn_once.warn("the clean-up is incomplete", &error);
         }
-        self.remove_litter(now);
+        if let Err(error) = self.remove_litter(now, rollbacks) {
+            self.warn_once.warn("the clean-up is incomplete", &error);
+        }
         outcome
     }
 
@@ -260,13 +266,16 @@ impl Sweeper {
         Ok(())
     }
 
-    fn remove_litter(&mut self, now: Instant) {
+    fn remove_litter(&mut self, now: Instant, rollbacks: u64) -> Result<()> {
         self.failed.retain(|_, since| now.duration_since(*since) < RETRY_AFTER);
         let (mut paths, begun) = (Vec::from_iter(std::mem::take(&mut self.litter)), Instant::now());
         paths.retain(|path| !self.failed.contains_key(path));
         let done_before = paths.partition_point(|path| *path <= self.cursor);
         paths.rotate_left(done_before);
         for path in paths {
+            if rollback::count(self.layout.root())? > Some(rollbacks) {
+                break;
+            }
             match tree::remove_litter(&path, Instant::now() + TREE_FOR) {
                 Ok(true) => _ = self.dropped.remove(&path),
                 Ok(false) => {}
@@ -280,5 +289,6 @@ impl Sweeper {
                 break;
             }
         }
+        Ok(())
     }
 }
