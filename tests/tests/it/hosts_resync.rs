@@ -218,6 +218,8 @@ fn rows_of_a_database_cost_the_link_less_than_twice_their_bytes() -> Result<()> 
          INSERT INTO t SELECT value, randomblob({ROW_BYTES}) FROM generate_series(1, {rows} * 20);"
     ))?;
     cluster.bricks[1].host().cut()?;
+    // What is sent to it before would wait in TCP, and pass the link beside the resync.
+    wait::until_true("it is missed", LIMIT, || Ok(!status::all_whole(&cluster.status()?)?))?;
     let update = |row| {
         format!("UPDATE t SET v = randomblob({ROW_BYTES}) WHERE k IN ({row} * 10, ({row} + {rows}) * 10);\n")
     };
