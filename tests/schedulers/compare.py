@@ -7,8 +7,11 @@ The table of a scheduler is the directory `tables/SCHEDULER`, and the script `SC
     TOPIC.recorded  the real scheduler's answers, written by `record`
     TOPIC.differs   Brickyard's answers where they are others, written by `accept`
 
-A row runs in the empty home directory of a user of its own. With `== NAME root` it runs as root, alone and
-in the order of the file.
+The directory `tables/SCHEDULER/SHAPE` is a further table, for the cluster that the scripts make with that `SHAPE`. Its rows
+have both preludes. Root first runs its `setup.sh`, with the names of the rows' users.
+
+A row runs in the empty home directory of a user of its own, beside other rows. With `== NAME alone` no other row runs meanwhile.
+With `== NAME root` it runs as root and alone, after all others and in the order of the file.
 An answer is the standard output and the exit code. It also says whether a row that failed has written to standard error.
 
 `check` passes if Brickyard gives the recorded answers, except in the rows that the manual lists. In those it must give the
@@ -29,11 +32,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
+TABLES = HERE / "tables"
 MANUAL = HERE.parents[1] / "docs" / "user"
 FIRST_JOB = 700_001
 """No other number in an answer looks like a job's."""
 FIRST_UID = 7100
-AT_ONCE = 8
+MODES = {"": 8, "alone": 1, "root": 1}
+"""How many rows of each mode run at once."""
 SLOTS = 64
 """No row waits for the slots of another."""
 ROW_SECONDS = 180
@@ -58,8 +63,13 @@ MASKS = [
 class Row:
     topic: str
     name: str
-    is_root: bool
+    mode: str
+    """`alone`, `root` or empty."""
     script: str
+
+
+def tables_in(directory: Path) -> list[Path]:
+    return sorted(path.parent for path in directory.rglob("prelude.sh"))
 
 
 def sections(path: Path) -> dict[str, str]:
@@ -73,7 +83,7 @@ def sections(path: Path) -> dict[str, str]:
 
 def read_rows(table: Path) -> list[Row]:
     return [
-        Row(path.stem, title.split()[0], title.endswith(" root"), script)
+        Row(path.stem, title.split()[0], title.partition(" ")[2], script)
         for path in sorted(table.glob("*.rows"))
         for title, script in sections(path).items()
     ]
@@ -115,7 +125,7 @@ def add_users(count: int) -> list[str]:
     return names
 
 
-def answer(row: Row, user: str, prelude: str) -> str:
+def answer(row: Row, user: str, prelude: str, seconds: int) -> str:
     home = Path("/srv", user)
     shutil.rmtree(home, ignore_errors=True)
     home.mkdir()
@@ -131,7 +141,7 @@ def answer(row: Row, user: str, prelude: str) -> str:
     # Files, because a process that the row leaves behind would keep a pipe open.
     with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
         code = subprocess.call(
-            ["timeout", str(ROW_SECONDS), "bash", "-c", f"{prelude}\n{row.script}"],
+            ["timeout", str(seconds), "bash", "-c", f"{prelude}\n{row.script}"],
             cwd=home,
             env=environment,
             user=user,
@@ -148,18 +158,25 @@ def answer(row: Row, user: str, prelude: str) -> str:
     return f"{text}[exit {code}{', with a message' if has_message else ''}]\n"
 
 
-def run_rows(table: Path, rows: list[Row]) -> dict[str, str]:
-    prelude = (table / "prelude.sh").read_text()
+def run_rows(table: Path, rows: list[Row], seconds: int) -> dict[str, str]:
+    preludes = [directory / "prelude.sh" for directory in (table.parent, table)]
+    prelude = "".join(path.read_text() for path in preludes if path.exists())
     # The users may not be able to reach the checkout.
     shutil.copy(HERE / "outline.py", "/run")
-    ordinary = [row for row in rows if not row.is_root]
-    users = add_users(len(ordinary))
-    with ThreadPoolExecutor(AT_ONCE) as pool:
-        given = pool.map(lambda row, user: answer(row, user, prelude), ordinary, users)
-        answers = {row.name: text for row, text in zip(ordinary, given, strict=True)}
-    return answers | {
-        row.name: answer(row, "root", prelude) for row in rows if row.is_root
-    }
+    ordinary = [row for row in rows if row.mode != "root"]
+    users = dict(zip(ordinary, add_users(len(ordinary)), strict=True))
+    if (table / "setup.sh").exists():
+        subprocess.run(["bash", table / "setup.sh", *users.values()], check=True)
+
+    def run(row: Row) -> tuple[str, str]:
+        start = f"mode={row.mode}\n{prelude}"
+        return row.name, answer(row, users.get(row, "root"), start, seconds)
+
+    answers: dict[str, str] = {}
+    for mode, at_once in MODES.items():
+        with ThreadPoolExecutor(at_once) as pool:
+            answers.update(pool.map(run, [row for row in rows if row.mode == mode]))
+    return answers
 
 
 def listed_in_manual(scheduler: str) -> set[str]:
@@ -176,6 +193,8 @@ def listed_in_manual(scheduler: str) -> set[str]:
 def check(scheduler: str, table: Path, answers: dict[str, str]) -> list[str]:
     recorded, accepted = read_answers(table, "recorded"), read_answers(table, "differs")
     listed = listed_in_manual(scheduler)
+    for other in set(tables_in(TABLES / scheduler)) - {table}:
+        listed -= set(read_answers(other, "differs"))
     faults = [
         f"{name}: the manual lists it, but it does not differ\n"
         for name in sorted(listed - set(accepted))
@@ -210,30 +229,41 @@ def main() -> None:
     )
     parser.add_argument("action", choices=["record", "check", "accept"])
     parser.add_argument(
-        "scheduler", choices=[path.name for path in (HERE / "tables").iterdir()]
+        "table", choices=[str(path.relative_to(TABLES)) for path in tables_in(TABLES)]
     )
     parser.add_argument(
         "patterns", nargs="*", default=["*"], help="only these rows or topics"
     )
-    parser.add_argument("--except", dest="left_out", help="not this topic")
+    parser.add_argument(
+        "--except", dest="left_out", action="append", default=[], help="not this topic"
+    )
+    parser.add_argument(
+        "--seconds", type=int, default=ROW_SECONDS, help="the time limit of a row"
+    )
     parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
     args = parser.parse_args()
-    table = HERE / "tables" / args.scheduler
-    everything = read_rows(table)
+    table = TABLES / args.table
+    scheduler, _, shape = args.table.partition("/")
+    everything = [
+        row for each in tables_in(TABLES / scheduler) for row in read_rows(each)
+    ]
     if len({row.name for row in everything}) < len(everything):
-        sys.exit(f"two rows of {table} have the same name")
+        sys.exit(f"two rows of {scheduler} have the same name")
+    if unknown := {row.mode for row in everything} - set(MODES):
+        sys.exit(f"a row of {scheduler} has the unknown mode {unknown.pop()}")
     rows = [
         row
-        for row in everything
+        for row in read_rows(table)
         if any(fnmatch.filter([row.name, row.topic], p) for p in args.patterns)
-        and row.topic != args.left_out
+        and row.topic not in args.left_out
     ]
     if not rows:
         sys.exit("no row has such a name")
     if not args.inside:
-        start = HERE / (args.scheduler if args.action == "record" else "brickyard")
+        start = HERE / (scheduler if args.action == "record" else "brickyard")
         environment = os.environ | {
-            "LIKE": args.scheduler,
+            "LIKE": scheduler,
+            "SHAPE": shape,
             "SLOTS": str(SLOTS),
             "FIRST_JOB": str(FIRST_JOB),
             "TZ": "UTC",
@@ -243,7 +273,7 @@ def main() -> None:
             [start, "/usr/bin/python3", __file__, *sys.argv[1:], "--inside"],
             environment,
         )
-    answers = run_rows(table, rows)
+    answers = run_rows(table, rows, args.seconds)
     recorded = read_answers(table, "recorded")
     if args.action == "record":
         write_answers(table, "recorded", recorded | answers)
@@ -254,7 +284,7 @@ def main() -> None:
             "differs",
             {name: text for name, text in ours.items() if text != recorded.get(name)},
         )
-    elif faults := check(args.scheduler, table, answers):
+    elif faults := check(scheduler, table, answers):
         sys.exit("".join(faults) + f"{len(faults)} faults in {len(rows)} rows")
     print(f"{args.action}: {len(rows)} rows")
 

@@ -27,6 +27,17 @@ fn the_answers_are_slurms_unless_the_manual_lists_them() -> Result<()> {
     check(&["slurm", "--except", "limit"])
 }
 
+/// GPUs, steps, constraints and binding. Most rows with GPUs wait for each other, so the table has two tests.
+#[test]
+fn the_answers_are_slurms_for_gpus_and_steps() -> Result<()> {
+    check(&["slurm/gpus", "--except", "qos", "--except", "reservation"])
+}
+
+#[test]
+fn the_answers_are_slurms_for_qos_and_reservations() -> Result<()> {
+    check(&["slurm/gpus", "qos", "reservation"])
+}
+
 /// The shortest time limit is a minute, so only the soak tier runs these rows.
 #[test]
 fn slurms_time_limits_and_their_signals_are_the_recorded_ones() -> Result<()> {

@@ -14,6 +14,8 @@ if [ "$USER" = root ] && ! has_no_jobs; then
   squeue -h -o %F | sort -u | xargs scancel 2>/dev/null
   await has_no_jobs
 fi
+# The jobs of the row before may still be ending. compare.py sets the mode.
+[ "${mode:-}" != alone ] || has_no_jobs || await has_no_jobs
 trap 'scancel -u "$USER" >/dev/null 2>&1' EXIT
 
 submit() { id=$(sbatch --parsable "$@"); }
