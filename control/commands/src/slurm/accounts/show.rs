@@ -19,11 +19,8 @@ use crate::slurm::listing::forms::{Units, long_duration};
 const QOS_FORMAT: &str = "Name,Priority,GraceTime,Preempt,PreemptExemptTime,PreemptMode,Flags%40,UsageThres,UsageFactor,\
     GrpTRES,GrpTRESMins,GrpTRESRunMins,GrpJobs,GrpSubmit,GrpWall,MaxTRES,MaxTRESPerNode,MaxTRESMins,MaxWall,MaxTRESPU,\
     MaxJobsPU,MaxSubmitPU,MaxTRESPA,MaxJobsPA,MaxSubmitPA,MinTRES";
-const ASSOCIATION_FORMAT: &str = "Cluster,Account,User,Partition,Share,Priority,GrpJobs,GrpTRES,GrpSubmit,GrpWall,\
-    GrpTRESMins,MaxJobs,MaxTRES,MaxTRESPerNode,MaxSubmit,MaxWall,MaxTRESMins,QOS,DefaultQOS,GrpTRESRunMins";
-const USER_FORMAT: &str = "User,DefaultAccount,Admin";
-const USER_ASSOCIATION_FORMAT: &str = "User,DefaultAccount,Admin,Cluster,Account,Partition,Share,Priority,MaxJobs,MaxNodes,\
-    MaxCPUs,MaxSubmit,MaxWall,MaxCPUMins,QOS,DefaultQOS";
+/// Slurm has more columns for users and associations. Programs parse these, which release 0.3.0 prints.
+const ASSOCIATION_FORMAT: &str = "Cluster,Account,User,Partition,Share,QOS";
 const ACCOUNT_FORMAT: &str = "Account,Descr,Org";
 const ACCOUNT_ASSOCIATION_FORMAT: &str = "Account,Descr,Org,Cluster,ParentName,User,Share,Priority,GrpJobs,GrpNodes,GrpCPUs,\
     GrpMem,GrpSubmit,GrpWall,GrpCPUMins,MaxJobs,MaxNodes,MaxCPUs,MaxSubmit,MaxWall,MaxCPUMins,QOS,DefaultQOS";
@@ -213,6 +210,7 @@ pub(super) fn show(
     let is_of_association = |entry: &String| {
         !["User", "Name", "Def Acct", "Admin"].contains(&title(entry.split('%').next().unwrap_or(entry)))
     };
+    let has_association_column = request.format.is_empty() || request.format.iter().any(is_of_association);
     let (default, mut rows) = match request.entity {
         Entity::Qos => {
             let named = settings.qos.values().filter(|qos| passes(&request.qos, &qos.name));
@@ -234,7 +232,7 @@ pub(super) fn show(
             rows.dedup_by_key(|row| row.get("Account").cloned());
             (ACCOUNT_FORMAT, rows)
         }
-        Entity::User if request.with_associations || request.format.iter().any(is_of_association) => {
+        Entity::User if request.with_associations || has_association_column => {
             let mut rows = association_rows(settings, &users, accounts, false);
             let alone =
                 users.iter().filter(|user| settings.users.contains_key(user.name) && accounts.is_empty());
@@ -244,14 +242,14 @@ pub(super) fn show(
                     .map(|user| user_row(settings, user, None)),
             );
             rows.sort_by_cached_key(|row| row.get("User").cloned());
-            (USER_ASSOCIATION_FORMAT, rows)
+            (ASSOCIATION_FORMAT, rows)
         }
         Entity::User => {
             let is_named = |user: &&User<'_>| {
                 accounts.is_empty()
                     || user.projects(settings).iter().any(|project| passes(accounts, &project.name))
             };
-            (USER_FORMAT, users.iter().filter(is_named).map(|user| user_row(settings, user, None)).collect())
+            (ASSOCIATION_FORMAT, users.iter().filter(is_named).map(|user| user_row(settings, user, None)).collect())
         }
     };
     rows.retain(|row| {
