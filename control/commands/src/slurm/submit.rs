@@ -1,5 +1,6 @@
 //! From Slurm's options to a submission, for `sbatch`, `srun` and `salloc`.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -33,6 +34,12 @@ pub(crate) fn check_together(given: &[Given]) -> Result<(), Failure> {
         0 | 1 => Ok(()),
         _ => Err(Failure::new("--mem, --mem-per-cpu, and --mem-per-gpu are mutually exclusive.")),
     }
+}
+
+/// The name of an account or a QOS as the settings have it. Slurm stores these names in lower case, and takes them in any.
+pub(super) fn known_as<T>(known: &BTreeMap<String, T>, name: &str) -> String {
+    let lower = name.to_lowercase();
+    if !known.contains_key(name) && known.contains_key(&lower) { lower } else { name.to_owned() }
 }
 
 /// The project of an account. In a cluster without projects, as in a Slurm without accounts, it is only a label.
@@ -94,6 +101,8 @@ pub(crate) fn prepare(
             BAD_ARRAY,
         ));
     }
+    options.account = options.account.as_deref().map(|name| known_as(&submitter.settings.projects, name));
+    options.qos = options.qos.as_deref().map(|name| known_as(&submitter.settings.qos, name));
     let project = options.account.as_ref().and_then(|account| project_of(account, &submitter.settings));
     options.project = project.or(options.project.take());
     if let Some(Dialect::Slurm(slurm)) = &mut options.dialect {
@@ -198,6 +207,13 @@ pub(crate) fn store(submitter: &Submitter, spec: &mut Spec, script: &[u8]) -> Re
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_name_is_taken_in_lower_case_only_if_the_settings_have_it_so() {
+        let known = BTreeMap::from(["low", "Lab", "lab"].map(|name| (name.to_owned(), ())));
+        let names = ["LOW", "Lab", "LAB", "Other"].map(|name| known_as(&known, name));
+        assert_eq!(names, ["low", "Lab", "lab", "Other"]);
+    }
 
     #[test]
     fn the_submit_line_begins_with_the_command_and_has_no_exported_value() {

@@ -15,7 +15,7 @@ use queue::view::View;
 use super::each;
 use crate::options::dependency;
 use crate::options::slurm::{begin, bytes, mail_occasions, mails_each_task, priority, time_limit};
-use crate::slurm::submit::project_of;
+use crate::slurm::submit::{known_as, project_of};
 use crate::{Failure, outcomes, view, warn};
 
 /// The keys. Of several that begin alike, an abbreviation means the first.
@@ -97,7 +97,8 @@ fn set(new: &mut NewJob, key: &str, value: &str, settings: &Settings) -> Result<
             (new.account, Arc::make_mut(&mut new.request).project) = (NO_ACCOUNT.into(), None)
         }
         ("Account", _) => {
-            (new.account, Arc::make_mut(&mut new.request).project) = (text, project_of(value, settings))
+            new.account = known_as(&settings.projects, value);
+            Arc::make_mut(&mut new.request).project = project_of(&new.account, settings);
         }
         ("ArrayTaskThrottle", _) if new.array.is_none() => {
             warn("ArrayTaskThrottle has no effect: the job is no array")
@@ -131,10 +132,13 @@ fn set(new: &mut NewJob, key: &str, value: &str, settings: &Settings) -> Result<
         }
         ("Nice", _) => new.priority = priority(value)?,
         ("Partition", _) if !list(value).is_empty() => Arc::make_mut(&mut new.request).queues = list(value),
-        ("QOS", _) if value.is_empty() || settings.qos.contains_key(value) => {
-            without_name(new, QOS, settings).qos = Some(text).filter(|name| !name.is_empty());
+        ("QOS", _) => {
+            let name = known_as(&settings.qos, value);
+            if !name.is_empty() && !settings.qos.contains_key(&name) {
+                return Err("Invalid qos specification".into());
+            }
+            without_name(new, QOS, settings).qos = Some(name).filter(|name| !name.is_empty());
         }
-        ("QOS", _) => return Err("Invalid qos specification".into()),
         ("ReservationName", _) if value.is_empty() || settings.booking(value).is_some() => {
             without_name(new, RESERVATION, settings).reservation = Some(text).filter(|name| !name.is_empty());
         }
