@@ -112,6 +112,7 @@ impl Cluster {
         let mut cluster = Cluster::new(slots);
         cluster.start_master();
         cluster.start_agent();
+        eventually("the host is known", || cluster.root().join("status/node1").exists().then_some(()));
         cluster
     }
 

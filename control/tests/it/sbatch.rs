@@ -57,10 +57,7 @@ fn a_slurm_job_ends_in_slurms_states() {
     ok(&c, &format!("scontrol update JobId={late} TimeLimit=-5"));
     queue::inbox::hand_in(&files::layout::Layout::new(&c.root()), &[shorten]).unwrap();
     assert_eq!(ends(&c, array, 3), "COMPLETED 0:0, FAILED 100:0, FAILED 99:0");
-    assert_eq!(
-        c.text(&format!("{array}_99.a:b")).unwrap(),
-        format!("{}\n", 100_000_000_099 + array * 100_000)
-    );
+    assert_eq!(c.text(&format!("{array}_99.a:b")).unwrap(), format!("{}\n", (1 << 30) + 99));
     assert_eq!(ends(&c, no_output, 1), "FAILED 1:0");
     assert_eq!(ends(&c, late, 1), "TIMEOUT 0:15");
     assert!(c.text(&format!("slurm-{late}.out")).unwrap().ends_with("DUE TO TIME LIMIT ***\n"));

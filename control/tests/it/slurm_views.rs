@@ -186,7 +186,7 @@ fn gpus_show_with_their_types() {
     wait_for(&c, "sinfo -ho %t:%G", "idle:gpu:t4:1,gpu:a100:2\n");
     let script = "until [ -e go ]; do sleep 0.05; done";
     ask(&c, &["sbatch", "--gres=gpu:a100:2", "--mem=100", "-t", "10", "--wrap", script]);
-    wait_for(&c, "squeue -ho %t:%b", "R:gres:gpu:a100:2\n");
+    wait_for(&c, "squeue -ho %t|%b", "R|gres:gpu:a100:2\n");
     assert_eq!(run(&c, "sinfo -hO GresUsed:"), "gpu:t4:0(IDX:N/A),gpu:a100:2(IDX:1-2)\n");
     assert!(run(&c, "scontrol -do show job 1").contains(" Mem=100 GRES=gpu:a100:2(IDX:1-2) "));
     assert!(!run(&c, "scontrol -o show job 1").contains(" GRES="));
