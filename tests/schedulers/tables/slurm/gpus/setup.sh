@@ -2,7 +2,10 @@
 # setup.sh USER...: makes the accounts and the QOS, with the same commands for both schedulers.
 set -euo pipefail
 
-change() { sacctmgr -i "$@" >/dev/null; }
+change() {
+  local output
+  output=$(sacctmgr -i "$@" 2>&1) || { echo "sacctmgr $*: $output" >&2; exit 1; }
+}
 
 change add qos low
 change add qos high priority=100 preempt=low
