@@ -656,8 +656,9 @@ fn wrong_input_is_refused_in_one_clear_line() {
         let lines: Vec<&str> = said.err.lines().collect();
         assert!(lines[0].contains(want), "{words:?}: {said:?}");
         // A rejected job gets Grid Engine's two lines. Any other error gets one.
-        let not_taken = ["-q", "-pe", "-ar", "7.1"].iter().any(|w| words[1..].iter().any(|word| word.ends_with(w)))
-            || words.contains(&"a/b");
+        let not_taken =
+            ["-q", "-pe", "-ar", "7.1"].iter().any(|w| words[1..].iter().any(|word| word.ends_with(w)))
+                || words.contains(&"a/b");
         if not_taken {
             assert!(lines.len() == 2 && lines[0].starts_with("Unable to run job: "), "{words:?}: {said:?}");
             assert_eq!(lines[1], "Exiting.", "{words:?}: {said:?}");

@@ -249,7 +249,10 @@ pub(super) fn show(
                 accounts.is_empty()
                     || user.projects(settings).iter().any(|project| passes(accounts, &project.name))
             };
-            (ASSOCIATION_FORMAT, users.iter().filter(is_named).map(|user| user_row(settings, user, None)).collect())
+            (
+                ASSOCIATION_FORMAT,
+                users.iter().filter(is_named).map(|user| user_row(settings, user, None)).collect(),
+            )
         }
     };
     rows.retain(|row| {

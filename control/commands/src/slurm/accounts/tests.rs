@@ -76,7 +76,10 @@ fn users_get_the_qos_of_their_accounts_unless_they_have_their_own() {
         cluster.run(show),
         "course||normal|\ncourse|bob-x|normal|\nlab||low,normal|\nlab|ann-x|high,low,normal|high\nlab|bob-x|low,normal|\n"
     );
-    assert_eq!(cluster.run("-P show user format=user,defaultaccount,admin"), "User|Def Acct|Admin\nann-x|lab|None\nbob-x|course|Operator\n");
+    assert_eq!(
+        cluster.run("-P show user format=user,defaultaccount,admin"),
+        "User|Def Acct|Admin\nann-x|lab|None\nbob-x|course|Operator\n"
+    );
     assert_eq!(cluster.run("-np show user bob-x format=account,maxjobs"), "course|3|\nlab|3|\n");
     assert_eq!(cluster.run("-nP show assoc qos=high format=user"), "ann-x\n");
     cluster.change(&["modify cluster brickyard set defaultqos=low"]);
