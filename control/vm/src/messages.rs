@@ -29,7 +29,7 @@ use crate::state::Phase;
 
 /// The format of a file of [`Request`]s.
 pub const REQUESTS: Kind = Kind { name: "vm-requests", version: 1 };
-/// The newest format of an [`Assignment`]. The master writes [`Assignment::kind`].
+/// The format in which the master writes an [`Assignment`].
 pub const ASSIGNMENT: Kind = Kind { name: "vm-assignment", version: 2 };
 const REPORT: Kind = Kind { name: "vm-report", version: 2 };
 const INVITATION: Kind = Kind { name: "vm-invitation", version: 1 };
