@@ -165,6 +165,8 @@ fn mpi_runs_on_two_hosts_under_srun_and_under_its_own_launchers() -> Result<()> 
     for (script, expected) in [
         ("srun -N2 -n4 ./mpich".to_owned(), SUM),
         ("srun -N2 -n4 ./openmpi".to_owned(), SUM),
+        ("srun -n1 sh -c './mpich && ./openmpi && ./openmpi && echo alone'".to_owned(), "alone"),
+        (format!("srun -n1 -c2 {mpirun} && echo launched"), "launched"),
         (job("-N2 -n4", "srun --mpi=pmi2 ./mpich"), SUM),
         (job("-N2 -n4", "srun --mpi=pmix ./openmpi"), SUM),
         (job("-N2 -n4", failures), "42\n137\n42\n137"),

@@ -163,7 +163,7 @@ fn is_narrowed(given: &[Given]) -> bool {
     has("ntasks") && !has("nodes") && (has("nodelist") || has("nodefile"))
 }
 
-/// As Slurm does, refuses resources that no host has, and takes a job that has too many CPUs, too much time or more than its
+/// Refuses resources that no host has, and warns of a job that has too many CPUs, too much time or more than its
 /// QOS allows. It also refuses a job that only its list of nodes keeps from running (`a_job_that_needs_more_hosts_is_refused`).
 fn check_feasible(submitter: &Submitter, spec: &Spec, is_narrowed: bool) -> Result<(), Failure> {
     let obstacles =

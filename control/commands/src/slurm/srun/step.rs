@@ -106,10 +106,8 @@ fn routes(args: &Args, names: &FileNames<'_>, directory: &str) -> [Route; 3] {
 }
 
 /// The protocols for MPI programs. `is_local` says that all tasks run on this host.
-fn protocols(args: &Args, job: &Job, tasks: u32, is_local: bool) -> Result<Protocols, Failure> {
-    // A single task may run several MPI programs, or `mpirun`. Each of those works without a server.
-    let default = if tasks == 1 { Protocols::None } else { Protocols::Any };
-    let wanted = if args.is_launcher { Protocols::None } else { args.mpi.unwrap_or(default) };
+fn protocols(args: &Args, job: &Job, is_local: bool) -> Result<Protocols, Failure> {
+    let wanted = if args.is_launcher { Protocols::None } else { args.mpi.unwrap_or(Protocols::Any) };
     if wanted == Protocols::None
         || is_local
         || (job.shares.is_some() && version::allows(job.layout.root(), version::SCHEDULER_5)?)
@@ -163,12 +161,7 @@ impl Step {
             name: format!("brickyard.{}.{number}", job.key),
             job: job.id,
             step: number,
-            protocols: protocols(
-                args,
-                job,
-                shape.need.tasks,
-                used.iter().all(|host| job.is_here(&host.name)),
-            )?,
+            protocols: protocols(args, job, used.iter().all(|host| job.is_here(&host.name)))?,
             hosts: used,
             own: 0,
         };
