@@ -196,7 +196,7 @@ fn a_vm_that_cannot_run_leaves_nothing() -> Result<()> {
             (&run("--network tiny --count 3"), "x-3: the address pool of the network tiny is empty"),
             (&run("--network tinny"), "there is no network tinny"),
             (&run("--network absent"), "no bridge br9"),
-            (&run("-l gpu=1"), "unknown resource"),
+            (&run("-l fpga=1"), "unknown resource"),
             (&as_user("nobody", &run("--count 3")), "nobody may have at most 2 processors"),
             ("brickyard lab create --image blank --count 2 --network default", "needs isolated networks"),
             ("brickyard qsub -l image=nothing -b y true", "there is no image nothing"),
