@@ -160,7 +160,8 @@ pub fn instances_offering(
 ) -> BTreeSet<(String, String)> {
     let cluster = Cluster::new(world);
     let offers_all = |index: &usize| {
-        let (instance, queue) = (&cluster.instances[*index], cluster.queue_of(*index));
+        let instance = &cluster.instances[*index];
+        let queue = cluster.queue_of(*index);
         requests.iter().all(|(name, asked)| {
             let is_memory = RESERVE_MEMORY.contains(&name.as_str());
             let is_its_limit = |limit: &str| limit == name || is_memory && LIMIT_MEMORY.contains(&limit);
@@ -184,7 +185,8 @@ pub fn instances_offering(
 
 /// The hosts that could meet these requests when idle, whatever their queues have.
 pub fn hosts_offering(world: World<'_>, requests: &BTreeMap<String, Value>) -> BTreeSet<String> {
-    let (cluster, plain) = (Cluster::new(world), QueueConfig::default());
+    let cluster = Cluster::new(world);
+    let plain = QueueConfig::default();
     let offers_all = |site: &&Site<'_>| {
         requests.iter().all(|(name, asked)| offers(world.settings, &plain, site, name, asked))
     };

@@ -65,7 +65,8 @@ fn share_lines(row: &JobRow<'_>, shares: &[Share], hosts: &Hosts) -> Vec<String>
 }
 
 fn job_record(row: &JobRow<'_>, details: Details) -> Record {
-    let (options, time) = (row.options, |seconds: Option<i64>| moment(seconds, "Unknown"));
+    let options = row.options;
+    let time = |seconds: Option<i64>| moment(seconds, "Unknown");
     let number = |number: Option<u32>| number.map_or_else(|| "N/A".into(), |number| number.to_string());
     let given = |key: &str, text: &str| (!text.is_empty()).then(|| format!("{key}={}", typed(text)));
     let mut first = format!("JobId={}", row.raw_id());

@@ -242,7 +242,8 @@ mod tests {
 
     /// The output and the end of each task.
     fn collect(reports: &Receiver<Frame>, count: usize) -> Vec<(String, Frame)> {
-        let (mut all, mut ended) = (vec![(String::new(), Frame::Started); count], 0);
+        let mut all = vec![(String::new(), Frame::Started); count];
+        let mut ended = 0;
         while ended < count {
             let Frame::Of(rank, frame) = reports.recv().unwrap() else { continue };
             let (text, end) = &mut all[rank as usize];
