@@ -239,7 +239,7 @@ fn fallocate_does_what_it_says() -> Result<()> {
     place.finish()
 }
 
-/// What `docs/semantics.md` lists as refused is refused with the words programs fall back on, and changes nothing.
+/// What `docs/user/files.md` lists as refused is refused with the words programs fall back on, and changes nothing.
 #[test]
 fn what_is_not_there_is_refused() -> Result<()> {
     let place = TestDir::new()?;
