@@ -1,4 +1,6 @@
 //! A 4+2 pool on six hosts, and a pool with one copy, under faults. The replicated data is on two other hosts.
+//!
+//! A mount that has never known the files' replicas does the reads, because the old chunks stay for two minutes.
 
 use std::fs::{self, File};
 use std::io::Write;

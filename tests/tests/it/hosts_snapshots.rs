@@ -1,4 +1,7 @@
 //! Snapshots of a volume that several hosts write, also while processes are killed.
+//!
+//! The writers relay a counter from host to host, so a snapshot that is not one moment shows an effect without its
+//! cause. Every snapshot must keep its checksums. `BRICKYARD_SNAPSHOT_ROUNDS` sets the length.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
