@@ -1,4 +1,5 @@
-//! Stays with a step until its tasks have ended. Input and signals have threads of their own, so neither waits for output.
+//! Stays with a step until its tasks have ended. Input, signals and the deadline have threads of their own, so none waits for
+//! output.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -12,12 +13,13 @@ use files::watch::POLL;
 use ha::stream::terminal::{Raw, Size};
 use ha::stream::{CHUNK_BYTES, Frame, Usage, read_burst};
 use nix::sys::signal::Signal;
-use plan::slurm::{KILL_WAIT_S, State};
+use plan::slurm::State;
 use plan::{Ranges, TaskRange};
 use pmi::{Action, Hub};
 use queue::steps::StepUsage;
 
 use super::args::Args;
+use super::deadline::Deadline;
 use super::hosts::{self, BACKLOG, Context, Event, Link};
 use super::job::Job;
 use super::output::Output;
@@ -46,6 +48,12 @@ pub(super) struct Outcome {
 
 fn broadcast(links: &[Link], frame: &Frame) {
     links.iter().for_each(|link| _ = link.send(frame.clone()));
+}
+
+/// Signals the tasks, and stops waiting for hosts that have not answered.
+fn end_tasks(links: &[Link], gives_up: &AtomicBool, signal: Signal) {
+    gives_up.store(true, Ordering::Relaxed);
+    broadcast(links, &Frame::Signal(signal as i32));
 }
 
 /// Sends the same input to all tasks that take it.
@@ -112,9 +120,9 @@ struct Attendant<'a> {
     failures: BTreeMap<(usize, String), Ranges>,
     /// The lines that wait until the terminal is no longer raw.
     errors: Vec<String>,
-    /// When the tasks get SIGTERM, and why.
-    terminate_at: Option<(Instant, &'static str)>,
-    kill_at: Option<Instant>,
+    deadline: Deadline,
+    /// The cause of the deadline is among the lines.
+    has_reported_deadline: bool,
     /// The output cannot be written, and the tasks are being killed. Their ends are not reported.
     is_broken: bool,
     /// The same for an aborted MPI program or a lack of memory. This is the step's end.
@@ -128,14 +136,8 @@ struct Attendant<'a> {
 }
 
 impl Attendant<'_> {
-    fn end_within(&mut self, time: Option<Duration>, why: &'static str) {
-        let wanted = time.and_then(|time| Instant::now().checked_add(time)).map(|at| (at, why));
-        self.terminate_at = self.terminate_at.into_iter().chain(wanted).min();
-    }
-
     fn signal(&self, signal: Signal) {
-        self.gives_up.store(true, Ordering::Relaxed);
-        broadcast(&self.links, &Frame::Signal(signal as i32));
+        end_tasks(&self.links, &self.gives_up, signal);
     }
 
     /// Kills the tasks, unless that has happened.
@@ -193,9 +195,8 @@ impl Attendant<'_> {
     }
 
     fn state(&self, end: End) -> State {
-        let cause = self.terminate_at.filter(|_| self.kill_at.is_some()).map(|(_, why)| why);
         let lacks_memory = self.usage.iter().flatten().any(|usage| usage.is_out_of_memory);
-        match (end, cause) {
+        match (end, self.deadline.cause()) {
             (_, Some(AT_TIME_LIMIT)) => State::Timeout,
             (End::Exited(0), _) => State::Completed,
             _ if lacks_memory => State::OutOfMemory,
@@ -231,33 +232,19 @@ impl Attendant<'_> {
             self.failures.entry((*place, words)).or_default().insert(rank.into());
         }
         self.note_end(rank, end);
-        self.end_within(
-            (has_failed && self.args.ends_at_failure).then_some(Duration::ZERO),
-            "a task has failed",
-        );
-        self.end_within(self.args.stragglers, "the time of --wait is up");
+        self.deadline
+            .set((has_failed && self.args.ends_at_failure).then_some(Duration::ZERO), "a task has failed");
+        self.deadline.set(self.args.stragglers, "the time of --wait is up");
     }
 
     fn lose(&mut self, place: usize, failure: &Failure) {
         self.worst = self.worst.max(LOST);
         if !self.is_broken && self.verdict.is_none() {
             self.errors.push(format!("{}: {}", self.hosts[place], failure.text));
-            self.end_within(Some(Duration::ZERO), "a host is lost");
+            self.deadline.set(Some(Duration::ZERO), "a host is lost");
         }
         let ranks = (0..).zip(&self.places).filter(|(_, own)| **own == place).map(|(rank, _)| rank);
         Vec::from_iter(ranks).into_iter().for_each(|rank| self.note_end(rank, LOST));
-    }
-
-    fn enforce_deadlines(&mut self) {
-        let now = Instant::now();
-        if let (Some((_, why)), None) = (self.terminate_at.filter(|(at, _)| *at <= now), self.kill_at) {
-            self.errors.push(format!("Terminating StepId={}: {why}", self.name));
-            self.kill_at = Some(now + Duration::from_secs(KILL_WAIT_S));
-            self.signal(Signal::SIGTERM);
-        } else if self.kill_at.is_some_and(|at| at <= now) {
-            self.kill_at = Some(now + POLL);
-            self.signal(Signal::SIGKILL);
-        }
     }
 
     fn report(&mut self) {
@@ -266,6 +253,10 @@ impl Attendant<'_> {
             let list = queue::rows::task_list(&all, ranks.intervals()).replace(":1", "");
             let plural = if ranks.len() > 1 { "s" } else { "" };
             self.args.voice.error(&format!("{}: task{plural} {list}: {words}", self.hosts[place]));
+        }
+        if let (Some(cause), false) = (self.deadline.cause(), self.has_reported_deadline) {
+            self.has_reported_deadline = true;
+            self.errors.push(format!("Terminating StepId={}: {cause}", self.name));
         }
         self.errors.drain(..).for_each(|text| self.args.voice.error(&text));
     }
@@ -322,7 +313,13 @@ pub(super) fn run(
     let is_interrupted = Arc::new(AtomicBool::new(false));
     let (all, ending, interrupted) = (links.clone(), gives_up.clone(), is_interrupted.clone());
     std::thread::spawn(move || pass_signals(&signals, &all, &ending, &interrupted));
-    let (mut open, mut reported) = (links.len(), Instant::now());
+    let deadline = Deadline::start({
+        let links = links.clone();
+        let gives_up = gives_up.clone();
+        move |signal| end_tasks(&links, &gives_up, signal)
+    });
+    let mut open = links.len();
+    let mut reported = Instant::now();
     let mut attendant = Attendant {
         args,
         name: format!("{}.{}", job.id, step.number),
@@ -335,17 +332,16 @@ pub(super) fn run(
         worst: End::Exited(0),
         failures: BTreeMap::new(),
         errors: Vec::new(),
-        terminate_at: None,
-        kill_at: None,
+        deadline,
+        has_reported_deadline: false,
         is_broken: false,
         verdict: None,
         hub: Hub::new(&step.mpi),
         ended: Ranges::default(),
         limits_memory: step.limits_memory,
     };
-    attendant.end_within(args.time_limit, AT_TIME_LIMIT);
+    attendant.deadline.set(args.time_limit, AT_TIME_LIMIT);
     while open > 0 {
-        attendant.enforce_deadlines();
         if is_revoked.as_ref().is_some_and(|flag| flag.load(Ordering::Relaxed)) {
             attendant.gives_up.store(true, Ordering::Relaxed);
         }

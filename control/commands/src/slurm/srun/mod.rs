@@ -16,6 +16,7 @@
 
 mod args;
 mod attend;
+mod deadline;
 mod hosts;
 mod job;
 mod layout;
