@@ -6,6 +6,11 @@ use crate::jobs::sleepers;
 pub const TESTS: &[(&str, fn())] = &[
     ("srun::tasks_get_their_ranks_input_and_files", tasks_get_their_ranks_input_and_files),
     ("srun::a_closed_output_ends_a_step_without_a_word", a_closed_output_ends_a_step_without_a_word),
+    (
+        "srun::a_time_limit_holds_while_nobody_reads_the_output",
+        a_time_limit_holds_while_nobody_reads_the_output,
+    ),
+    ("srun::x_clients_reach_the_users_display", x_clients_reach_the_users_display),
     ("srun::signals_reach_the_tasks_on_every_host", signals_reach_the_tasks_on_every_host),
     ("srun::variables_stand_for_options", variables_stand_for_options),
     (
@@ -84,6 +89,32 @@ fn a_closed_output_ends_a_step_without_a_word() {
         srun yes | head -n 1; echo status ${PIPESTATUS[0]}
         kill -CONT $server"#;
     assert_eq!(job(&c, "-N2", script), "y\nstatus 137\n");
+}
+
+/// `--wait` has the timer of `--time`, and begins at an event.
+fn a_time_limit_holds_while_nobody_reads_the_output() {
+    let c = two_hosts();
+    let script = r#"
+        srun --wait=2 sh -c '[ $SLURM_PROCID = 1 ] && exit 1; trap "touch ended; exit" TERM
+                             until [ -s said ]; do sleep 0.05; done; yes & wait' 2>said | { await ended; cat >/dev/null; }
+        grep -c 'the time of --wait is up' said"#;
+    assert_eq!(job(&c, "-N2", script), "1\n");
+}
+
+/// The display asks for its cookie, which the tasks do not have.
+fn x_clients_reach_the_users_display() {
+    let c = two_hosts();
+    let script = r#"
+        export XAUTHORITY=$PWD/authority; cookie=00112233445566778899aabbccddeeff
+        xauth -q add :0 . $cookie 2>/dev/null
+        Xvfb -displayfd 3 -auth authority -screen 0 321x200x24 3>number 2>/dev/null & server=$!
+        until [ -s number ]; do sleep 0.05; done; export DISPLAY=:$(cat number); xauth -q add $DISPLAY . $cookie
+        size='xdpyinfo | grep -o 321x200'
+        XAUTHORITY=/dev/null xdpyinfo >/dev/null 2>&1 || echo refused
+        srun -Q -N2 --x11 sh -c "$size; xauth list | grep -c $cookie; xwd -root -silent | wc -c | grep -c '^2[56]....$'" | sort | xargs
+        salloc -Q -N2 --x11=last srun -l sh -c "[ \$DISPLAY = $DISPLAY ] || $size"
+        kill $server"#;
+    assert_eq!(run(&c, script), "refused\n0 0 1 1 321x200 321x200\n1: 321x200\n");
 }
 
 fn signals_reach_the_tasks_on_every_host() {
