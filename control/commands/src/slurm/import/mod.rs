@@ -92,8 +92,7 @@ impl ImportReport {
     }
 }
 
-fn translate(wanted: &mut Wanted<'_>, sources: &mut Sources, given: &SlurmFiles) -> Result<()> {
-    let conf = Conf::read(sources, &given.conf)?;
+fn translate(wanted: &mut Wanted<'_>, sources: &mut Sources, conf: &Conf, given: &SlurmFiles) -> Result<()> {
     let mut beside = |named: &Option<PathBuf>, name: &str| {
         let path = named.clone().or(Some(given.conf.with_file_name(name)).filter(|path| path.exists()));
         path.map(|path| Conf::read(sources, &path)).transpose()
@@ -107,11 +106,11 @@ fn translate(wanted: &mut Wanted<'_>, sources: &mut Sources, given: &SlurmFiles)
     if let Some(path) = &given.accounts {
         dump.extend(dump::associations(sources, path)?);
     }
-    let nodes = nodes::import(wanted, &conf, &gres);
+    let nodes = nodes::import(wanted, conf, &gres);
     cluster::import(wanted, &conf.general, cgroup.as_ref());
     qos::import(wanted, &conf.general, &dump);
     let needs_account = associations::import(wanted, &conf.general, &dump);
-    partitions::import(wanted, &conf, &nodes, needs_account);
+    partitions::import(wanted, conf, &nodes, needs_account);
     Ok(())
 }
 
@@ -126,9 +125,15 @@ pub fn import_slurm(root: &Path, given: &SlurmFiles, is_dry_run: bool) -> Result
     let site = files.check()?;
     let mut wanted = Wanted::new(&site);
     let mut sources = Sources::default();
-    translate(&mut wanted, &mut sources, given)?;
+    let conf = Conf::read(&mut sources, &given.conf)?;
+    // Slurm's defaults would replace the cluster's settings.
+    let is_empty = sources.settings.is_empty();
+    translate(&mut wanted, &mut sources, &conf, given)?;
     let mut report = ImportReport::default();
     report.add_remarks(sources);
+    if report.mistakes.is_empty() && is_empty {
+        report.mistakes.push(format!("{}: it has no settings", files::shown(&given.conf)));
+    }
     if !report.mistakes.is_empty() {
         return Ok(report);
     }

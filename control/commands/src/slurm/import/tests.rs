@@ -233,6 +233,8 @@ fn a_mistake_is_named_and_changes_nothing() {
             "\nNodeName=a \\\n CPUs=many",
             "slurm.conf, line 3: CPUs=many: it takes a whole number",
         ),
+        ("slurm.conf", "", "slurm.conf: it has no settings"),
+        ("slurm.conf", "# NodeName=a\n\n", "slurm.conf: it has no settings"),
         ("slurm.conf", "NodeName=a Feature=a, b", "line 1: b: it is not KEY=VALUE"),
         ("slurm.conf", "NodeName=a Feature=\"x", "a quote is open"),
         ("slurm.conf", "NodeName=n[1-99999999]", "more than 65536 hosts"),
