@@ -26,6 +26,9 @@ pub struct Hardware {
     /// In the order of their numbers.
     #[serde(skip_serializing_if = "is_default")]
     pub gpus: Vec<Gpu>,
+    /// No search for GPUs has ended yet, so the host may have some that `gpus` lacks.
+    #[serde(skip_serializing_if = "is_default")]
+    pub are_gpus_unknown: bool,
     /// The size of the filesystem of `TMPDIR`.
     #[serde(skip_serializing_if = "is_default")]
     pub tmp_bytes: u64,
@@ -169,6 +172,11 @@ impl TryFrom<Vec<Row>> for Topology {
 /// What is known about a host's GPUs. The host may offer fewer or more.
 pub fn known_gpus<'a>(config: Option<&'a HostConfig>, found: &'a Hardware) -> &'a [Gpu] {
     config.and_then(|config| config.gpus.as_deref()).unwrap_or(&found.gpus)
+}
+
+/// Whether a job on this host could open GPUs that `confine_gpus` has to deny.
+pub fn cannot_confine(config: Option<&HostConfig>, found: &Hardware, policy: &Policy) -> bool {
+    policy.confine_gpus && found.are_gpus_unknown && config.is_none_or(|config| config.gpus.is_none())
 }
 
 /// The number of GPUs that a host offers. `None` if it lacks the resource.

@@ -175,7 +175,7 @@ impl Master {
             }
             known.is_reported_old = is_old && (is_alive || known.is_reported_old);
             let host = status.for_planner(is_alive && !is_leaving && !is_old);
-            let gist = |host: &Host| (host.slots, host.up, host.in_use);
+            let gist = |host: &Host| (host.slots, host.up, host.in_use, host.hardware.are_gpus_unknown);
             if self.hosts.planned.get(name).map(gist) != Some(gist(&host)) {
                 tracing::info!(host = name, slots = host.slots, up = host.up, in_use = host.in_use, "host");
                 self.needs_plan = true;

@@ -18,7 +18,7 @@ use crate::config::queues::{InitialState, QueueConfig};
 use crate::config::reservations::Booking;
 use crate::config::resources::{RESERVE_MEMORY, Resource, Value};
 use crate::config::thresholds::{LoadValue, Thresholds};
-use crate::hardware::{Gpu, gpu_count, known_gpus};
+use crate::hardware::{Gpu, cannot_confine, gpu_count, known_gpus};
 
 /// What keeps a queue instance from taking jobs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -247,6 +247,8 @@ impl<'a> Cluster<'a> {
             booking.end.ms > self.world.now_ms && booking.has_host(settings, name)
         };
         let gpus = known_gpus(config, &host.hardware);
+        let unconfined = cannot_confine(config, &host.hardware, &settings.policy)
+            .then_some("its agent has not found out which GPUs it has");
         let mut site = Site {
             name,
             host,
@@ -267,7 +269,7 @@ impl<'a> Cluster<'a> {
             let variant = self.variant(queue, name);
             let own = &self.variants[queue][variant].config;
             let (state, capacities) = (self.state(own, &site), self.capacities(own));
-            let closed = state.causes().next_back().map(|(_, cause)| cause);
+            let closed = state.causes().next_back().map(|(_, cause)| cause).or(unconfined);
             let slots = self.slots(&settings.queues[queue], name).unwrap_or(slots);
             // A queue may give a host more slots than it has cores.
             site.slots = fixed_slots.unwrap_or(site.slots.max(slots));

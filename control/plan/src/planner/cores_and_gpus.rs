@@ -98,6 +98,19 @@ fn a_later_job_leaves_the_reserved_type_of_gpu_alone() {
 }
 
 #[test]
+fn no_job_starts_where_it_could_open_unknown_gpus() {
+    let confined = ("scheduler.toml", "confine_gpus = true");
+    let listed = ("hosts.toml", "[[host]]\nname = 'a'\ngpus = [{ files = ['/dev/x'] }]");
+    for (files, starts) in [(&[][..], true), (&[confined], false), (&[confined, listed], true)] {
+        let mut bench = cluster(files, &[""]);
+        bench.hosts.get_mut("a").unwrap().hardware.are_gpus_unknown = true;
+        let job = bench.ask(0, "");
+        assert_eq!(!bench.dispatch().is_empty(), starts, "{files:?}");
+        assert!(starts || bench.why(job).contains("has not found out which GPUs"), "{}", bench.why(job));
+    }
+}
+
+#[test]
 fn features_and_scratch_space_select_hosts() {
     for (asks, expected) in [
         ("-C=big|gen:x", "b c"),

@@ -4,6 +4,7 @@
 //!    (`a_hanging_search_delays_one_call_and_starts_no_second_thread`).
 //! 2. The place of a GPU in the list is its number in the allocations. So the list stays while the host has runs, and when a
 //!    search fails (`gpus_keep_their_numbers_while_the_host_has_runs`).
+//! 3. The GPUs count as unknown until a search has succeeded (`gpus_are_unknown_until_a_search_succeeds`).
 
 mod amd;
 mod nvidia;
@@ -28,11 +29,14 @@ const FIRST_RESULT_WITHIN: Duration = Duration::from_secs(1);
 
 /// The hardware in a host's last heartbeat. It stands until this agent has found its own.
 pub(super) fn last_reported(layout: &Layout, host: &str) -> Result<Hardware> {
-    match queue::heartbeat::read(layout, host) {
+    let status = match queue::heartbeat::read(layout, host) {
         // A status is not synced, so a crash can damage it.
-        Err(Error::Format { .. } | Error::Newer { .. }) => Ok(Hardware::default()),
-        read => Ok(read?.map(|status| status.hardware).unwrap_or_default()),
-    }
+        Err(Error::Format { .. } | Error::Newer { .. }) => None,
+        read => read?,
+    };
+    // An agent of release 0.3.0 has reported no hardware.
+    let reported = status.map(|status| status.hardware).filter(|hardware| *hardware != Hardware::default());
+    Ok(reported.unwrap_or(Hardware { are_gpus_unknown: true, ..Hardware::default() }))
 }
 
 /// One thing that is searched for again and again.
@@ -127,6 +131,7 @@ impl Finder {
         let changes = [
             replace(&mut hardware.topology, topology),
             replace(&mut hardware.tmp_bytes, tmp_bytes),
+            replace(&mut hardware.are_gpus_unknown, gpus.as_ref().map(|_| false)),
             replace(&mut hardware.gpus, gpus),
         ];
         changes.contains(&true)
@@ -227,6 +232,24 @@ mod tests {
         let failure = || Err(Error::Config("no answer".into()));
         assert_eq!([after(Ok(2), true), after(failure(), false), after(Ok(7), true)], [2, 2, 2]);
         assert_eq!(after(failure(), false), 7);
+    }
+
+    #[test]
+    fn gpus_are_unknown_until_a_search_succeeds() {
+        let (_dir, layout) = crate::testing::cluster();
+        let tree = Tree::new();
+        let mut finder = Finder::new(tree.path());
+        let mut hardware = last_reported(&layout, "new").unwrap();
+        let mut is_unknown_after = |found: Option<Result<Vec<Gpu>>>| {
+            let (sender, receiver) = mpsc::channel();
+            found.into_iter().for_each(|found| sender.send(found).unwrap());
+            finder.gpus.running = Some(receiver);
+            finder.update(&mut hardware, false);
+            hardware.are_gpus_unknown
+        };
+        assert!(is_unknown_after(None));
+        assert!(is_unknown_after(Some(Err(Error::Config("no answer".into())))));
+        assert!(!is_unknown_after(Some(Ok(Vec::new()))));
     }
 
     #[test]
