@@ -2,20 +2,42 @@
 //!
 //! They have format 5 from cluster version [`SCHEDULER_5`] on. Below it they have format 4, which release 0.3.0 reads, and no
 //! job has a field that this release has added (`a_new_feature_needs_cluster_version_5`).
+//!
+//! A command of release 0.3.0 may wait for a job during the finalization, and follows the journal and the snapshot for that.
+//! These two therefore state [`READERS_NEED`] where that release looks for the format, and their own format beside it. Such a
+//! reader ignores the new fields (`the_journal_stays_readable_for_the_previous_release`). A master must not, and a file that
+//! only masters read shuts out an older one.
 
-use files::Result;
+use std::path::Path;
+
 use files::layout::Layout;
 use files::sealed::Kind;
 use files::version::{self, SCHEDULER_5};
+use files::{Error, Result, shown};
 use plan::NewJob;
 
 /// The newest format.
 pub(crate) const NEWEST: u32 = 5;
 const PREVIOUS: u32 = 4;
+/// The format that a program has to know to follow the journal and the snapshot.
+pub(crate) const READERS_NEED: u32 = PREVIOUS;
 
 /// The format to write in a cluster of this version.
 pub(crate) fn for_version(cluster: u16) -> u32 {
     if cluster >= SCHEDULER_5 { NEWEST } else { PREVIOUS }
+}
+
+/// The format of the journal and the snapshot in a cluster of this version, if it is later than [`READERS_NEED`].
+pub(crate) fn beyond_readers(cluster: u16) -> Option<u32> {
+    Some(for_version(cluster)).filter(|format| *format > READERS_NEED)
+}
+
+/// Refuses a file that has a format which this program does not know.
+pub(crate) fn check_known(format: u32, path: &Path) -> Result<()> {
+    if format > NEWEST {
+        return Err(Error::Newer { path: shown(path), found: format, known: NEWEST });
+    }
+    Ok(())
 }
 
 /// A kind in the format to write in a cluster of this version.
@@ -43,7 +65,23 @@ mod tests {
     use plan::planner::testing::new_job;
 
     use super::*;
+    use crate::journal::{Journal, Part};
+    use crate::paths::QueuePaths;
+    use crate::snapshot;
     use crate::testing::cluster;
+
+    #[test]
+    fn the_journal_stays_readable_for_the_previous_release() {
+        let (_dir, layout) = cluster();
+        let disk = files::disk::Disk::default();
+        let part = Part { term: 1, part: 1 };
+        Journal::create(&disk, &layout.journal(), part, 1, 5).unwrap();
+        snapshot::publish(&disk, &layout, 1, 0, &plan::Queue::default()).unwrap();
+        let journal = std::fs::read_to_string(layout.journal().join(part.name())).unwrap();
+        assert!(journal.contains(r#"{"journal":4,"format":5,"#), "{journal}");
+        let state = std::fs::read_to_string(layout.jobs().join(snapshot::NAME)).unwrap();
+        assert!(state.starts_with("brickyard state 4 ") && state.contains(r#""format":5"#), "{state}");
+    }
 
     #[test]
     fn a_new_feature_needs_cluster_version_5() {

@@ -24,14 +24,17 @@ use files::{At, Error, Result, shown};
 use plan::Record;
 use serde::{Deserialize, Serialize};
 
-use crate::formats::{self, NEWEST};
+use crate::formats::{self, READERS_NEED};
 use crate::limits::JOURNAL_PART_MAX;
 
 #[derive(Serialize, Deserialize)]
 struct Header {
     /// Format 2 adds the records `host_state` and `owner_named`. Format 3 adds requests, allocations and their records.
-    /// Format 4 adds offers. Format 5 adds GPUs, bound CPUs, QOS and reservations.
+    /// Format 4 adds offers. A later format states [`READERS_NEED`] here.
     journal: u32,
+    /// Format 5 adds GPUs, bound CPUs, QOS and reservations.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    format: Option<u32>,
     term: u64,
     first: u64,
 }
@@ -186,10 +189,7 @@ fn read_from(path: &Path, offset: u64) -> Result<Vec<u8>> {
 }
 
 fn check_version(header: &Header, path: &Path) -> Result<()> {
-    if header.journal > NEWEST {
-        return Err(Error::Newer { path: shown(path), found: header.journal, known: NEWEST });
-    }
-    Ok(())
+    formats::check_known(header.format.unwrap_or(header.journal), path)
 }
 
 /// Every line of a part after its header, whatever the damage. `None` stands for a line that cannot be read.
@@ -236,8 +236,8 @@ impl Journal {
         let file =
             OpenOptions::new().write(true).create_new(true).mode(0o644).open(&path).at("create", &path)?;
         let mut header = Vec::new();
-        let journal = formats::for_version(cluster);
-        push_line(&mut header, &Header { journal, term: part.term, first })?;
+        let format = formats::beyond_readers(cluster);
+        push_line(&mut header, &Header { journal: READERS_NEED, format, term: part.term, first })?;
         disk.write_at(&file, &path, 0, &header)?;
         disk.sync_data(&file, &path)?;
         disk.sync_dir(dir)?;

@@ -22,8 +22,8 @@ use crate::limits::STATE_MAX;
 use crate::paths::QueuePaths;
 
 /// Version 2 adds `down`. Version 3 adds requests, allocations, `switches` and `history`. Version 4 adds offers and
-/// `requests`. Version 5 adds what the journal's format 5 does.
-const KIND: Kind = Kind { name: "state", version: formats::NEWEST };
+/// `requests`. A later format stands in [`Head::format`].
+const KIND: Kind = Kind { name: "state", version: formats::READERS_NEED };
 /// The lines that a thread parses at a time.
 const CHUNK: usize = 500;
 /// Its name in `jobs/`.
@@ -31,6 +31,9 @@ pub const NAME: &str = "state";
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Head {
+    /// Format 5 adds what that of the journal does.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    format: Option<u32>,
     term: u64,
     seq: u64,
     accepted: Ranges,
@@ -61,7 +64,7 @@ pub struct Snapshot {
 
 /// Publishes a snapshot, durably.
 pub fn publish<'a>(disk: &Disk, layout: &Layout, term: u64, seq: u64, queue: &'a Queue) -> Result<()> {
-    let kind = formats::kind_for_version(KIND, version::of_cluster(layout.root())?);
+    let format = formats::beyond_readers(version::of_cluster(layout.root())?);
     let (mut requests, mut places) = (Vec::new(), HashMap::new());
     let place_of = |job: &'a Job| {
         *places.entry(&*job.new.request).or_insert_with(|| {
@@ -72,6 +75,7 @@ pub fn publish<'a>(disk: &Disk, layout: &Layout, term: u64, seq: u64, queue: &'a
     let request_places: Vec<usize> = queue.jobs.values().map(place_of).collect();
     let mut out = Vec::with_capacity(1024 + queue.jobs.len() * 384);
     let head = Head {
+        format,
         term,
         seq,
         accepted: queue.accepted.clone(),
@@ -93,7 +97,7 @@ pub fn publish<'a>(disk: &Disk, layout: &Layout, term: u64, seq: u64, queue: &'a
     for finished in &queue.finished {
         push(&mut out, finished)?;
     }
-    disk.publish(&layout.jobs(), NAME, &sealed::seal(kind, &out), 0o644)?;
+    disk.publish(&layout.jobs(), NAME, &sealed::seal(KIND, &out), 0o644)?;
     disk.sync_dir(&layout.jobs())
 }
 
@@ -119,6 +123,7 @@ pub fn load(layout: &Layout) -> Result<Snapshot> {
     let bad = |e: serde_json::Error| wrong(e.to_string());
     let (head, lines) = lines.split_first().ok_or_else(short)?;
     let head: Head = serde_json::from_str(head).map_err(bad)?;
+    head.format.map_or(Ok(()), |format| formats::check_known(format, &path))?;
     let (jobs, finished) = lines.split_at_checked(head.jobs).ok_or_else(short)?;
     let mut queue = Queue::default();
     (queue.accepted, queue.down, queue.switches, queue.history) =

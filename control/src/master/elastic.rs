@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 use files::layout::Layout;
 use files::names::HostNames;
 use files::sealed::{self, Kind};
+use files::version::SCHEDULER_5;
 use files::{At, Result};
 use plan::config::elastic::Elastic;
 use plan::elastic::shortage;
@@ -29,7 +30,8 @@ use super::Master;
 use super::provider::{self, Task};
 
 const FILE: &str = "elastic";
-const KIND: Kind = Kind { name: "elastic", version: 1 };
+/// Version 2 has the same content. It shuts out a master of release 0.3.0, which would drop the new fields of the journal.
+const KIND: Kind = Kind { name: "elastic", version: 2 };
 /// After a provider's failure, its queue starts no node and repeats no stop for this long.
 const PAUSE: Duration = Duration::from_secs(30);
 
@@ -80,6 +82,18 @@ fn hosts_of<'a>(node: &'a str, agents: &'a HostNames) -> Vec<&'a str> {
 }
 
 impl Master {
+    fn save_nodes(&self) -> Result<()> {
+        let version = if self.cluster_version >= SCHEDULER_5 { KIND.version } else { 1 };
+        let bytes = sealed::seal_json(Kind { version, ..KIND }, &self.nodes.phases)?;
+        self.disk.publish(&self.layout.machines(), FILE, &bytes, 0o644)?;
+        self.disk.sync_dir(&self.layout.machines())
+    }
+
+    /// Comes before the first record in format 5. Every master reads this file at its start, and no other program does.
+    pub(super) fn shut_out_older_masters(&self) -> Result<()> {
+        if self.cluster_version >= SCHEDULER_5 { self.save_nodes() } else { Ok(()) }
+    }
+
     /// Whether a host is an elastic node that must get no more jobs. It may outlast its provider's answer.
     pub(super) fn is_leaving(&self, host: &str) -> bool {
         let node = self.settings.machines.elastic.iter().find_map(|elastic| elastic.node_of(host));
@@ -101,9 +115,7 @@ impl Master {
             self.advance_nodes(&elastic, &agents, now);
             let new = self.add_nodes(&elastic);
             if self.nodes.phases != before {
-                let bytes = sealed::seal_json(KIND, &self.nodes.phases)?;
-                self.disk.publish(&self.layout.machines(), FILE, &bytes, 0o644)?;
-                self.disk.sync_dir(&self.layout.machines())?;
+                self.save_nodes()?;
             }
             let mut stopping = self.nodes.of(&elastic, Phase::Stopping);
             stopping.retain(|node| !self.nodes.calls.contains_key(node) && !self.nodes.is_paused(&elastic));

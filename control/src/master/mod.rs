@@ -195,6 +195,7 @@ impl Master {
             next_tick: now,
             config,
         };
+        master.shut_out_older_masters()?;
         master.read_settings()?;
         let with_mailbox = master.clean_up_after_crash()?;
         master.meet_hosts()?;
@@ -303,6 +304,7 @@ impl Master {
             return Ok(());
         }
         self.cluster_version = current;
+        self.shut_out_older_masters()?;
         self.exclude_old_agents();
         // Requests and settings may have waited for this version.
         self.claims.begin_listing()?;

@@ -154,16 +154,35 @@ impl Story {
             self.cluster.systemctl("server3", "start", unit)?;
             self.cluster.await_health()?;
         }
-        // The master still takes submissions in format 4, but writes its journal in format 5.
         self.cluster.sh("server1", &load::submit(&old))?;
-        self.cluster.until("server1", &format!("head -qn 1 {ROOT}/jobs/journal/*"), "\"journal\":5")?;
-        says_what_to_do(self.refusal("server1", &format!("{old} qstat"))?)?;
+        self.cluster.until("server1", &format!("head -qn 1 {ROOT}/jobs/journal/*"), "\"format\":5")?;
+        // A further master of that release must not take over.
+        let masters = self.cluster.running(MASTER);
+        masters.iter().try_for_each(|machine| self.cluster.systemctl(machine, "stop", MASTER))?;
+        says_what_to_do(self.refusal("server1", &format!("timeout 60 {old} master --root {ROOT}"))?)?;
+        masters.iter().try_for_each(|machine| self.cluster.systemctl(machine, "start", MASTER))?;
         self.cluster.sh("server1", &format!("brickyard {JOB_OF_FORMAT_5}"))?;
 
         self.cluster.install("node1", &self.old)?;
         says_what_to_do(self.refusal("node1", &format!("brickyard upgrade mount {MOUNT}"))?)?;
         self.cluster.install("node1", &self.new)?;
         self.load.advance()
+    }
+
+    /// Leaves a `qsub -sync y` of the last release waiting for a held job.
+    fn let_an_old_command_wait(&self) -> Result<()> {
+        let submit =
+            format!("{} qsub -sync y -h -N waited -o /dev/null -j y -b y 'exit 7'", self.old.display());
+        self.cluster.sh("server1", &format!("({submit}; echo status $?) >/srv/waited 2>&1 </dev/null &"))?;
+        self.cluster.until("server1", "brickyard qstat", "waited")
+    }
+
+    /// The array puts new fields into the journal first.
+    fn the_old_command_sees_its_job_end(&self) -> Result<()> {
+        self.cluster.sh("server1", "brickyard sbatch -W --array=1-2 --tmp=1M -o /dev/null --wrap true")?;
+        self.cluster.sh("server1", &format!("{} qstat | grep waited", self.old.display()))?;
+        self.cluster.sh("server1", "brickyard qrls waited")?;
+        self.cluster.until("server1", "cat /srv/waited", "status 7")
     }
 
     fn finish(self) -> Result<()> {
@@ -199,9 +218,11 @@ fn a_cluster_is_upgraded_taken_back_and_upgraded_under_load() -> Result<()> {
 
     story.roll(true)?;
     story.each_old_process_blocks_the_finalization()?;
+    story.let_an_old_command_wait()?;
     story.cluster.admin("upgrade finalize")?.ok()?;
     ensure!(story.versions()? == (RELEASED_VERSION + 1, Vec::new()), "{:?}", story.versions()?);
     story.old_programs_are_refused()?;
+    story.the_old_command_sees_its_job_end()?;
 
     story.restart("node1", MOUNT)?;
     layers::write(&story.cluster, layers::AFTER_FINALIZATION)?;
