@@ -1,0 +1,115 @@
+//! Reads and creates the configuration files, and keeps their last valid version.
+
+use std::path::Path;
+
+use files::disk::{self, Disk};
+use files::layout::{Layout, create_once, exists};
+use files::sealed::{self, MESSAGE_MAX};
+use files::{Error, Result, version};
+
+use crate::config::compatibility;
+use crate::config::queues;
+
+use super::{STOCK, Settings, Texts};
+
+/// The name in `master/` of the last valid version.
+const ACCEPTED: &str = "settings.accepted";
+const ACCEPTED_KIND: sealed::Kind = sealed::Kind { name: "settings", version: 1 };
+
+/// Reads the files as they were last saved. The accepted version stands for a file that is being saved.
+pub fn read_texts(layout: &Layout) -> Result<Texts> {
+    let mut accepted = None;
+    read_each(layout, |name, path| {
+        files::saved::read_or_accepted(path, || {
+            if accepted.is_none() {
+                accepted = read_accepted(layout)?;
+            }
+            Ok(accepted.as_ref().and_then(|texts| texts.get(name).cloned()))
+        })
+    })
+}
+
+/// The same for a command that changes a file. It fails during a save, because one of the two changes would be lost.
+pub fn read_texts_to_change(layout: &Layout) -> Result<Texts> {
+    read_each(layout, |_, path| files::saved::read(path))
+}
+
+fn read_each(layout: &Layout, mut read: impl FnMut(&str, &Path) -> Result<String>) -> Result<Texts> {
+    let entry = |name: &str| {
+        Ok((name.to_owned(), disk::optional(read(name, &layout.config().join(name)))?.unwrap_or_default()))
+    };
+    STOCK.iter().map(|(name, _)| *name).chain([compatibility::FILE]).map(entry).collect()
+}
+
+fn read_accepted(layout: &Layout) -> Result<Option<Texts>> {
+    let path = layout.master().join(ACCEPTED);
+    let found = disk::optional(disk::read_bounded(&path, 32 * MESSAGE_MAX))?;
+    found.map(|found| sealed::open_json(ACCEPTED_KIND, &found.bytes, &path)).transpose()
+}
+
+/// The settings in force.
+#[derive(Debug)]
+pub struct InForce {
+    /// Those of the files, or the last valid ones.
+    pub settings: Settings,
+    /// Why these are not the settings of the files.
+    pub mistake: Option<Error>,
+    texts: Texts,
+}
+
+impl InForce {
+    /// One of the files that some users may not read. They can read its accepted version, which their commands need.
+    pub fn restricted_file(&self, layout: &Layout) -> Result<Option<std::path::PathBuf>> {
+        for path in self.texts.keys().map(|name| layout.config().join(name)) {
+            if disk::optional(files::access::Access::of(&path))?.is_some_and(|access| !access.is_public()) {
+                return Ok(Some(files::shown(&path)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// # Errors
+    /// The files have a mistake and no master has ever accepted a version, or they cannot be read.
+    pub fn load(layout: &Layout) -> Result<InForce> {
+        let parse = |texts: Texts| Ok((Settings::parse(&texts, &layout.config())?, texts));
+        let gate = |(settings, texts): (Settings, Texts)| {
+            crate::config::gates::check_settings(layout, &settings, &texts).map(|()| (settings, texts))
+        };
+        match read_texts(layout).and_then(parse).and_then(gate) {
+            Ok((settings, texts)) => Ok(InForce { settings, mistake: None, texts }),
+            Err(error) if matches!(error, Error::Config(_) | Error::Refused(_)) || error.is_denied() => {
+                let Some(texts) = read_accepted(layout)? else { return Err(error) };
+                parse(texts).map(|(settings, texts)| InForce { settings, mistake: Some(error), texts })
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Keeps this version for the time when the files have a mistake. For the active master.
+    pub fn accept(&self, layout: &Layout) -> Result<()> {
+        if read_accepted(layout).is_ok_and(|texts| texts.as_ref() == Some(&self.texts)) {
+            return Ok(());
+        }
+        Disk::default().publish(
+            &layout.master(),
+            ACCEPTED,
+            &sealed::seal_json(ACCEPTED_KIND, &self.texts)?,
+            0o644,
+        )
+    }
+}
+
+/// Creates the stock files that are missing.
+pub fn create(disk: &Disk, layout: &Layout) -> Result<()> {
+    let is_new = !exists(&layout.id())? && !exists(&layout.config().join(queues::FILE))?;
+    if is_new {
+        compatibility::create(disk, layout)?;
+    }
+    // The new keys would change what works on an existing cluster.
+    let has_new_keys = is_new && version::allows(layout.root(), version::SCHEDULER_5)?;
+    for (name, text) in STOCK {
+        let text = if has_new_keys { text.to_owned() } else { crate::config::gates::without_new_keys(text) };
+        create_once(disk, &layout.config(), name, &text, 0o644)?;
+    }
+    Ok(())
+}
