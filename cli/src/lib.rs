@@ -32,6 +32,7 @@ mod node_admin;
 pub mod process;
 pub mod provider;
 pub mod roles;
+pub mod setup;
 mod upgrade;
 mod user;
 mod vms;

@@ -18,17 +18,8 @@ pub struct ClusterProvider;
 
 impl control::Provider for ClusterProvider {
     fn token(&self, credential: &Path, join: Option<&str>, ttl: Duration) -> Result<String, String> {
-        let options = token::Options {
-            role: Role::Client,
-            cred: Some(credential.to_owned()),
-            join: join.map(str::to_owned),
-            ttl,
-            uses: 1,
-            read_only: false,
-            dir: None,
-            no_root: false,
-        };
-        token::create(&options).map(|token| token.to_string()).map_err(|error| one_line(&error))
+        let options = token::Options::new(token::Joiner::Role(Role::Client), credential, ttl);
+        token::create(&token::Options { join: join.map(str::to_owned), ..options }).map_err(|error| one_line(&error))
     }
 
     fn power(&self, root: &Path, node: &str, on: bool, limit: Duration) -> Result<(), String> {

@@ -133,7 +133,7 @@ async fn prepare(options: &Options, scanned: Scan) -> Result<Prepared> {
     let token = options.bricks.token.read()?;
     if let Some(token) = &token {
         for brick_dir in &brick_dirs {
-            brick_dir.check_cluster(token.cluster, "the join token")?;
+            brick_dir.check_cluster(token.cluster(), "the join token")?;
         }
     }
     if new > 0 && (token.is_some() || known.is_some()) {

@@ -150,7 +150,7 @@ fn is_mounted(options: &MountArgs) -> Result<bool> {
 fn unused_token(options: &MountArgs) -> Option<PathBuf> {
     // The mount itself reports a token that it cannot read.
     let token = options.token.as_ref()?.read().ok()?;
-    Some(options.credential.clone().unwrap_or_else(|| default_credential(&token.cluster.to_string())))
+    Some(options.credential.clone().unwrap_or_else(|| default_credential(&token.cluster().to_string())))
         .filter(|path| path.exists())
 }
 
@@ -365,6 +365,7 @@ struct Mounted {
 fn network(credential: &Credential, file: &Path) -> Result<Net> {
     let net = Net::new(credential, MemoryHub::new(), NetConfig::default())?;
     renewal::follow(net.clone(), vec![file.to_owned()])?;
+    super::addresses::follow(net.clone(), vec![file.to_owned()])?;
     Ok(net)
 }
 
@@ -375,7 +376,13 @@ fn client_settings(
     mountpoint: &str,
 ) -> ClientSettings {
     let client = credential.identity().node.for_purpose(&format!("mount of {host}: {mountpoint}"));
-    let namespaces = options.namespaces.iter().copied().map(Endpoint::Tls).collect();
+    let mut namespaces: Vec<_> = options.namespaces.iter().copied().map(Endpoint::Tls).collect();
+    // The credential lists the servers that came later. A source with none of its addresses may be a restored copy.
+    let (named, later): (Vec<_>, Vec<_>) =
+        credential.namespaces().iter().copied().partition(|saved| namespaces.contains(saved));
+    if !named.is_empty() {
+        namespaces.extend(later);
+    }
     ClientSettings::from(ClientConfig {
         class: options.class,
         streams: options.streams,
@@ -468,19 +475,19 @@ async fn credential(options: &MountArgs, host: &str) -> Result<(Credential, Path
     let token = options.token.as_ref().map(|text| text.read()).transpose()?;
     let path = match (&options.credential, &token) {
         (Some(path), _) => path.clone(),
-        (None, Some(token)) => default_credential(&token.cluster.to_string()),
+        (None, Some(token)) => default_credential(&token.cluster().to_string()),
         (None, None) => only_credential()?,
     };
     if path.exists() {
         let advice = "restore it from a backup, or remove it and give -o token=TOKEN (see `brickyard token`)";
         let credential = dirs::with_advice(Credential::load(&path), advice)?;
         let identity = credential.identity();
-        if let Some(token) = token.filter(|token| token.cluster != identity.cluster) {
+        if let Some(token) = token.filter(|token| token.cluster() != identity.cluster) {
             bail!(
                 "{} is for cluster {}, and the join token for cluster {}",
                 path.display(),
                 identity.cluster,
-                token.cluster
+                token.cluster()
             );
         }
         if !matches!(identity.role, Role::Client | Role::Admin) {

@@ -306,6 +306,7 @@ async fn serve(
     let exporter = Exporter::bind(&metrics).await?;
     let net = Net::new(&credential, MemoryHub::new(), NetConfig::default())?;
     renewal::follow(net.clone(), vec![dir.join("server.cred")])?;
+    super::addresses::follow(net.clone(), vec![dir.join("server.cred"), admin_credential(dir)])?;
     dirs::reserve::release(dir)?;
     let running = namespace::start(config, net.clone()).await.map_err(open_error)?;
     if let Err(error) = dirs::reserve::fill(dir) {

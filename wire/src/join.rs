@@ -44,7 +44,7 @@ pub const MAX_JOIN_BYTES: usize = 16 << 10;
 pub const MAX_HOST_BYTES: usize = 255;
 
 const TOKEN_PREFIX: &str = "by1-";
-const TOKEN_BYTES: usize = 16 + 32 + 16 + CHECK_BYTES;
+const TOKEN_BYTES: usize = 16 + 32 + 16;
 const CHECK_BYTES: usize = 4;
 
 /// The BLAKE3 hash of an authority's certificate.
@@ -106,41 +106,56 @@ fn checksum(bytes: &[u8]) -> [u8; CHECK_BYTES] {
     [hash[0], hash[1], hash[2], hash[3]]
 }
 
+/// Writes the prefix, and then the bytes and their checksum as hexadecimal digits.
+pub(crate) fn write_checked(f: &mut fmt::Formatter<'_>, prefix: &str, bytes: &[u8]) -> fmt::Result {
+    f.write_str(prefix)?;
+    bytes.iter().chain(&checksum(bytes)).try_for_each(|byte| write!(f, "{byte:02x}"))
+}
+
+/// Reads the digits that [`write_checked`] has written after the prefix.
+pub(crate) fn read_checked(digits: &str) -> Result<Vec<u8>, TokenError> {
+    let nibble = |digit: &u8| char::from(*digit).to_digit(16);
+    // Two hexadecimal digits are at most 255.
+    let byte = |pair: &[u8]| Some((nibble(pair.first()?)? * 16 + nibble(pair.get(1)?)?) as u8);
+    let bytes: Vec<u8> = digits.as_bytes().chunks(2).map(byte).collect::<Option<_>>().ok_or(TokenError::Damaged)?;
+    match bytes.split_last_chunk() {
+        Some((body, sum)) if checksum(body) == *sum => Ok(body.to_vec()),
+        _ => Err(TokenError::Damaged),
+    }
+}
+
+impl Token {
+    pub(crate) fn to_bytes(self) -> Vec<u8> {
+        [&self.cluster.0[..], &self.authority.0, &self.secret.0].concat()
+    }
+
+    /// Reads a token from the start of `bytes`, and returns it with the rest.
+    pub(crate) fn take_from(bytes: &[u8]) -> Result<(Token, &[u8]), TokenError> {
+        let (body, rest) = bytes.split_at_checked(TOKEN_BYTES).ok_or(TokenError::Damaged)?;
+        let part = |from: usize| -> [u8; 16] { std::array::from_fn(|i| body[from + i]) };
+        let token = Token {
+            cluster: ClusterId(part(0)),
+            authority: Fingerprint(std::array::from_fn(|i| body[16 + i])),
+            secret: Secret(part(48)),
+        };
+        Ok((token, rest))
+    }
+}
+
 impl fmt::Display for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut bytes = Vec::with_capacity(TOKEN_BYTES);
-        bytes.extend_from_slice(&self.cluster.0);
-        bytes.extend_from_slice(&self.authority.0);
-        bytes.extend_from_slice(&self.secret.0);
-        bytes.extend_from_slice(&checksum(&bytes));
-        f.write_str(TOKEN_PREFIX)?;
-        bytes.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        write_checked(f, TOKEN_PREFIX, &self.to_bytes())
     }
 }
 
 impl FromStr for Token {
     type Err = TokenError;
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let digits = text.trim().strip_prefix(TOKEN_PREFIX).ok_or(TokenError::NotToken)?.as_bytes();
-        if digits.len() != 2 * TOKEN_BYTES {
-            return Err(TokenError::Damaged);
+        let bytes = read_checked(text.trim().strip_prefix(TOKEN_PREFIX).ok_or(TokenError::NotToken)?)?;
+        match Token::take_from(&bytes)? {
+            (token, []) => Ok(token),
+            _ => Err(TokenError::Damaged),
         }
-        let mut bytes = [0; TOKEN_BYTES];
-        for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
-            let nibble = |digit: u8| char::from(digit).to_digit(16).ok_or(TokenError::Damaged);
-            // Two hexadecimal digits are at most 255.
-            *byte = (nibble(pair[0])? * 16 + nibble(pair[1])?) as u8;
-        }
-        let (body, sum) = bytes.split_at(TOKEN_BYTES - CHECK_BYTES);
-        if checksum(body) != *sum {
-            return Err(TokenError::Damaged);
-        }
-        let part = |from: usize| -> [u8; 16] { std::array::from_fn(|i| body[from + i]) };
-        Ok(Token {
-            cluster: ClusterId(part(0)),
-            authority: Fingerprint(std::array::from_fn(|i| body[16 + i])),
-            secret: Secret(part(48)),
-        })
     }
 }
 

@@ -11,7 +11,7 @@
 //! - [`grant`]: how a restricted client proves its right to a file to a brick
 //! - [`buffer`]: reusable memory for payloads
 //! - [`eager`]: how work starts without waking another thread
-//! - [`join`]: how a machine obtains its certificate
+//! - [`join`] and [`host_token`]: how a host obtains its certificates
 //! - [`leader`]: how a caller finds the namespace's leader
 //! - [`ping`]: whether a brick is reachable
 //! - [`publish`]: how a small file is replaced atomically
@@ -37,6 +37,7 @@ pub mod fuzz;
 pub mod grant;
 pub mod handshake;
 pub mod high_water;
+pub mod host_token;
 pub mod id;
 pub mod job;
 pub mod join;

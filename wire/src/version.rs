@@ -91,6 +91,8 @@ pub const DISK_SHARES: u16 = 5;
 pub const CHECKED_PERMISSIONS: u16 = 5;
 /// From this cluster version on, the trash keeps the times and the `user.*` attributes of directories.
 pub const TRASH_KEEPS_ATTRIBUTES: u16 = 5;
+/// From this cluster version on, every namespace server knows [host tokens](crate::host_token).
+pub const HOST_TOKENS: u16 = 5;
 
 /// The release that speaks this version as its newest.
 pub fn release_of(version: u16) -> Option<&'static str> {

@@ -1,7 +1,6 @@
 //! `brickyard credential list|revoke|renew|new-admin`.
 
 use std::collections::BTreeMap;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -15,7 +14,7 @@ use wire::net::{Credential, Endpoint, Restrictions, Role};
 
 use crate::connect::address::addresses;
 use crate::connect::connection::{self, Admin, ClusterOptions};
-use crate::dirs::namespace_dir;
+use crate::dirs::{self, namespace_dir};
 use crate::term::show::{self, Table};
 
 /// The shortest beginning of an ID that names a credential.
@@ -233,8 +232,7 @@ async fn revoke(options: &RevokeOptions) -> Result<()> {
 
 /// Renews a file, which keeps its owner and mode. Returns the new expiry.
 async fn renew(file: &Path, join: Option<&str>) -> Result<i64> {
-    let file = file.canonicalize()?;
-    let (credential, before) = (Credential::load(&file)?, file.metadata()?);
+    let credential = Credential::load(file)?;
     let admin = Admin::new(&credential, join)?;
     let renewed = match ask(&admin, CredentialRequest::Renew(credential.public_key()?)).await? {
         ClusterReply::Certificate(certificate) => credential.with_certificate(&certificate)?,
@@ -242,11 +240,13 @@ async fn renew(file: &Path, join: Option<&str>) -> Result<i64> {
     };
     let renewed = match join {
         Some(list) => renewed.with_namespaces(addresses(list)?.into_iter().map(Endpoint::Tls).collect()),
-        None => renewed,
+        None => match admin.voters().await? {
+            // A single server may be known by another address than its own, for example behind NAT.
+            voters if voters.len() < 2 => renewed,
+            voters => namespace_dir::with_servers(renewed, voters.into_iter().map(Endpoint::Tls)),
+        },
     };
-    renewed.save(&file)?;
-    std::os::unix::fs::chown(&file, Some(before.uid()), Some(before.gid()))?;
-    std::fs::set_permissions(&file, before.permissions())?;
+    dirs::replace_credential(file, &renewed)?;
     Ok(renewed.holder().expires_s)
 }
 

@@ -1,6 +1,7 @@
 //! The connection through which commands such as `status`, `check` and `token` reach the servers.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -185,10 +186,27 @@ impl Admin {
         match self.namespace(MetaRequest::Cluster(ClusterRequest::Status)).await? {
             MetaReply::Cluster(ClusterReply::Status(mut status)) => {
                 status.sessions.retain(|session| session.mount != WORKER_MOUNT);
+                // A caller that runs for long, such as the dashboard, must know the servers that came later.
+                if status.servers.len() > 1 {
+                    self.namespaces.learn(status.servers.iter().map(|server| server.endpoint));
+                }
                 Ok(*status)
             }
             other => Err(unexpected(&other)),
         }
+    }
+
+    /// The addresses of the voting namespace servers, with the leader first.
+    ///
+    /// # Errors
+    /// The request fails, or gets an unexpected reply.
+    pub async fn voters(&self) -> Result<Vec<SocketAddr>> {
+        let mut servers = match self.cluster(ClusterRequest::Servers).await? {
+            ClusterReply::Servers(servers) => servers,
+            other => bail!("unexpected reply from the namespace: {other:?}"),
+        };
+        servers.sort_by_key(|server| !server.leads);
+        Ok(servers.iter().filter(|server| server.votes).filter_map(|server| server.endpoint.address()).collect())
     }
 
     /// The end of the change journal.
@@ -423,6 +441,11 @@ impl Admin {
 /// # Errors
 /// The file is unusable. The message has advice.
 pub fn credential(file: &Path) -> Result<Credential> {
+    if let Some(dir) = file.parent().filter(|dir| namespace_dir::holds_server(dir) && !file.exists()) {
+        let file = file.display();
+        let dir = dir.display();
+        bail!("{file} does not exist: create it with `brickyard credential new-admin {file} --dir {dir}`");
+    }
     dirs::with_advice(
         Credential::load(file),
         "give --cred FILE with another one, or restore it from a backup",

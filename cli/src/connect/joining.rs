@@ -8,16 +8,48 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result, anyhow, ensure};
 use clap::Args;
 use tokio::time::Instant;
-use wire::join::{JoinRejection, Replaced, Token};
+use wire::host_token::{HOST_ROLE, HOST_TOKEN_PREFIX, HostToken};
+use wire::id::ClusterId;
+use wire::join::{JoinRejection, Replaced, Token, TokenError};
 use wire::net::{Credential, JoinError, JoinKey, Role};
 
 /// The default time for which an unresponsive namespace is retried.
 pub const RETRY_LIMIT: Duration = Duration::from_secs(30);
 /// The pause between two attempts.
 const PAUSE: Duration = Duration::from_millis(500);
+/// The key by which a host token recognises this host. All its roles therefore share one use of the token.
+pub const HOST_KEY: &str = "/etc/brickyard/host.key";
+
+/// A token of either kind.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum JoinToken {
+    /// A token for one role.
+    Role(Token),
+    /// A token for all roles of a host.
+    Host(HostToken),
+}
+
+impl JoinToken {
+    /// The token's cluster.
+    pub fn cluster(&self) -> ClusterId {
+        match self {
+            JoinToken::Role(token) | JoinToken::Host(HostToken { token, .. }) => token.cluster,
+        }
+    }
+}
+
+impl std::str::FromStr for JoinToken {
+    type Err = TokenError;
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text.trim().starts_with(HOST_TOKEN_PREFIX) {
+            true => text.parse().map(JoinToken::Host),
+            false => text.parse().map(JoinToken::Role),
+        }
+    }
+}
 
 /// A join token on a command line.
 #[derive(Debug, Clone, Args)]
@@ -48,11 +80,16 @@ impl std::str::FromStr for TokenText {
 }
 
 impl TokenText {
+    /// The text as it was given.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
     /// Parses the token, or reads it from the file after `@`.
     ///
     /// # Errors
     /// The token is invalid, or its file cannot be read.
-    pub fn read(&self) -> Result<Token> {
+    pub fn read(&self) -> Result<JoinToken> {
         match self.0.strip_prefix('@') {
             Some(file) => read_file(Path::new(file)),
             None => Ok(self.0.parse()?),
@@ -60,7 +97,8 @@ impl TokenText {
     }
 }
 
-fn read_file(path: &Path) -> Result<Token> {
+/// Reads a token from a file.
+pub(crate) fn read_file(path: &Path) -> Result<JoinToken> {
     let text = std::fs::read_to_string(path)
         .with_context(|| format!("cannot read the join token in {}", path.display()))?;
     text.parse().with_context(|| format!("{}", path.display()))
@@ -71,7 +109,7 @@ impl TokenOptions {
     ///
     /// # Errors
     /// The token is invalid, or its file cannot be read.
-    pub fn read(&self) -> Result<Option<Token>> {
+    pub fn read(&self) -> Result<Option<JoinToken>> {
         match (&self.token, &self.token_file) {
             (Some(text), _) => text.read().map(Some),
             (None, Some(file)) => read_file(file).map(Some),
@@ -99,39 +137,26 @@ pub struct JoinRequest<'a> {
 pub async fn obtain(
     path: &Path,
     namespaces: &[SocketAddr],
-    token: &Token,
+    token: &JoinToken,
     request: JoinRequest<'_>,
     retry_limit: Duration,
 ) -> Result<Credential> {
-    let JoinRequest { role, host, replaces } = request;
+    let role = request.role;
+    let token = match token {
+        JoinToken::Role(token) => *token,
+        JoinToken::Host(host) => {
+            ensure!(
+                host.may_administer || role != Role::Namespace,
+                "this token admits no namespace server; make one with `brickyard token host`, without --no-admin"
+            );
+            let key = admit_host(namespaces, host, request.host, retry_limit).await?.public_key()?;
+            Token { secret: host.token.secret.for_role(&key, role), ..host.token }
+        }
+    };
     let mut key_file = path.as_os_str().to_owned();
     key_file.push(".key");
     let key_file = PathBuf::from(key_file);
-    let key_is_new = !key_file.exists();
-    let key = JoinKey::load_or_create(&key_file)?;
-    let until = Instant::now() + retry_limit;
-    let credential = loop {
-        match wire::net::join_in_place_of(namespaces, token, role, &key, host, replaces).await {
-            Ok(credential) => break credential,
-            Err(error) if error.is_transient() && Instant::now() < until => {
-                tracing::info!(%error, "cannot join yet; trying again");
-                tokio::time::sleep(PAUSE).await;
-            }
-            Err(error) => {
-                // A rejected key is useless. After a timeout, the namespace may have accepted it.
-                if !error.is_transient() && key_is_new {
-                    let _ = std::fs::remove_file(&key_file);
-                }
-                let advice = match error {
-                    JoinError::Refused(JoinRejection::Busy) => {
-                        "; only the leader admits a node, so give the addresses of all namespace servers"
-                    }
-                    _ => "",
-                };
-                return Err(anyhow!("cannot join the cluster: {error}{advice}"));
-            }
-        }
-    };
+    let credential = redeem(&key_file, namespaces, &token, request, retry_limit).await?;
     credential.save(path)?;
     // The credential contains the key.
     if let Err(error) = std::fs::remove_file(&key_file) {
@@ -139,6 +164,59 @@ pub async fn obtain(
     }
     tracing::info!(cluster = %credential.identity().cluster, node = %credential.identity().node, %role, "joined");
     Ok(credential)
+}
+
+/// Takes this host's one use of a host token, unless it has done so before. The credential can only read the status.
+///
+/// # Errors
+/// The cluster rejects the request, or cannot be reached.
+pub async fn admit_host(
+    namespaces: &[SocketAddr],
+    token: &HostToken,
+    host: &str,
+    retry_limit: Duration,
+) -> Result<Credential> {
+    let request = JoinRequest { role: HOST_ROLE, host, replaces: None };
+    redeem(Path::new(HOST_KEY), namespaces, &token.token, request, retry_limit).await
+}
+
+/// Has the key in `key_file` certified. It creates the key if there is none.
+async fn redeem(
+    key_file: &Path,
+    namespaces: &[SocketAddr],
+    token: &Token,
+    request: JoinRequest<'_>,
+    retry_limit: Duration,
+) -> Result<Credential> {
+    let JoinRequest { role, host, replaces } = request;
+    let key_is_new = !key_file.exists();
+    let key = JoinKey::load_or_create(key_file)?;
+    let until = Instant::now() + retry_limit;
+    loop {
+        match wire::net::join_in_place_of(namespaces, token, role, &key, host, replaces).await {
+            Ok(credential) => return Ok(credential),
+            Err(error) if error.is_transient() && Instant::now() < until => {
+                tracing::info!(%error, "cannot join yet; trying again");
+                tokio::time::sleep(PAUSE).await;
+            }
+            Err(error) => {
+                // A rejected key is useless. After a timeout, the namespace may have accepted it.
+                if !error.is_transient() && key_is_new {
+                    let _ = std::fs::remove_file(key_file);
+                }
+                let advice = match error {
+                    JoinError::Refused(JoinRejection::Busy) => {
+                        "; `brickyard namespace list` on a server shows whether the namespace has a leader"
+                    }
+                    JoinError::Refused(
+                        JoinRejection::Unknown | JoinRejection::Expired | JoinRejection::UsedUp,
+                    ) if role == HOST_ROLE => ": run `brickyard token host` on a server",
+                    _ => "",
+                };
+                return Err(anyhow!("cannot join the cluster: {error}{advice}"));
+            }
+        }
+    }
 }
 
 #[cfg(test)]
@@ -159,9 +237,9 @@ mod tests {
         let file = dir.path().join("token");
         std::fs::write(&file, format!("{token}\n")).unwrap();
         let text: TokenText = format!("@{}", file.display()).parse().unwrap();
-        assert_eq!(text.read().unwrap(), token);
+        assert_eq!(text.read().unwrap(), JoinToken::Role(token));
         let text: TokenText = token.to_string().parse().unwrap();
-        assert_eq!(text.read().unwrap(), token);
+        assert_eq!(text.read().unwrap(), JoinToken::Role(token));
         let options = TokenOptions { token: Some(text), token_file: None };
         assert!(!format!("{options:?}").contains("by1"), "{options:?}");
         std::fs::write(&file, "by1-77").unwrap();

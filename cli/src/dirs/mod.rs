@@ -12,7 +12,7 @@ pub mod up_dir;
 
 use std::fs::{self, DirBuilder, File, Metadata, OpenOptions};
 use std::io::{ErrorKind, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, FileTypeExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
@@ -253,6 +253,18 @@ pub fn publish(path: &Path, bytes: &[u8]) -> Result<()> {
     new.push(".new");
     wire::publish::publish(path, new.as_ref(), bytes, 0o600)
         .with_context(|| format!("cannot write {}", path.display()))
+}
+
+/// Replaces a credential file, which keeps its owner, its mode and the symbolic links to it.
+///
+/// # Errors
+/// The file is missing, or cannot be written.
+pub fn replace_credential(file: &Path, credential: &wire::net::Credential) -> Result<()> {
+    let file = file.canonicalize()?;
+    let before = file.metadata()?;
+    credential.save(&file)?;
+    std::os::unix::fs::chown(&file, Some(before.uid()), Some(before.gid()))?;
+    Ok(fs::set_permissions(&file, before.permissions())?)
 }
 
 #[cfg(test)]

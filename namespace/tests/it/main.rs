@@ -48,6 +48,7 @@ mod service_free_space;
 mod service_garbage;
 mod service_glimpses;
 mod service_helpers;
+mod service_host_tokens;
 mod service_jobs;
 mod service_locks;
 mod service_open_files;

@@ -109,7 +109,9 @@ impl Prepared {
 pub async fn serve(prepared: Prepared, exporter: Exporter, mut stop: StopSignals) -> Result<ExitCode> {
     let net = prepared.net.clone();
     let admin = Admin::over(net.clone(), prepared.credential.namespaces().to_vec())?;
-    renewal::follow(net.clone(), prepared.brick_dirs.iter().map(BrickDir::credential_file).collect())?;
+    let credential_files: Vec<_> = prepared.brick_dirs.iter().map(BrickDir::credential_file).collect();
+    renewal::follow(net.clone(), credential_files.clone())?;
+    crate::roles::addresses::follow(net.clone(), credential_files)?;
     let configs: Vec<_> = prepared.bricks().map(|(brick, dir)| prepared.config(dir, brick)).collect();
     let worker =
         worker::OnDemand::start(configs.first().context("no directory has a brick")?.clone(), net.clone());

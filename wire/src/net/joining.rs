@@ -25,7 +25,7 @@ use crate::join::{
 use crate::net::BoxFuture;
 use crate::net::crypto::{BadCertificate, Failure, JoinTrust, peer_holder};
 use crate::net::holder::cluster_name;
-use crate::net::pki::{Credential, CredentialError, JoinKey};
+use crate::net::pki::{Authority, Credential, CredentialError, JoinKey};
 use crate::net::stream::{read_message_up_to, write_message};
 use crate::net::tls::tls_failure;
 
@@ -143,6 +143,22 @@ pub async fn join_in_place_of(
     Err(last)
 }
 
+/// Passes a request on to the leader, and returns its answer.
+///
+/// # Errors
+/// The leader cannot be reached, or is not a namespace server of this authority.
+pub async fn forward_join(
+    leader: SocketAddr,
+    authority: &Authority,
+    request: &JoinRequest,
+) -> Result<JoinAnswer, JoinError> {
+    let token = Token { cluster: authority.cluster(), authority: authority.fingerprint(), secret: request.secret };
+    // The caller must get an answer within its own time limit.
+    timeout(JOIN_TIMEOUT / 2, ask(leader, &token, request)).await.unwrap_or_else(|_| {
+        Err(JoinError::Unreachable { to: Endpoint::Tls(leader), detail: "no answer in time".to_owned() })
+    })
+}
+
 async fn request_credential(
     address: SocketAddr,
     token: &Token,
@@ -150,6 +166,25 @@ async fn request_credential(
     key: &JoinKey,
     (host, replaces): (&str, Option<Replaced>),
 ) -> Result<Credential, JoinError> {
+    let fits = host.char_indices().map(|(at, c)| at + c.len_utf8()).take_while(|end| *end <= MAX_HOST_BYTES);
+    let host = host[..fits.last().unwrap_or(0)].to_owned();
+    let request = JoinRequest { secret: token.secret, role, key: key.public(), host, replaces };
+    match ask(address, token, &request).await? {
+        JoinAnswer::Granted { certificate, authority } => {
+            let credential = key.credential(&certificate, &authority, token.authority)?;
+            let granted = credential.identity();
+            if granted.role != role || granted.cluster != token.cluster {
+                let detail = JoinMessageError::Malformed.to_string();
+                return Err(JoinError::Unreachable { to: Endpoint::Tls(address), detail });
+            }
+            Ok(credential)
+        }
+        JoinAnswer::Refused(refusal) => Err(JoinError::Refused(refusal)),
+    }
+}
+
+/// Sends a request to one server, after verifying that server by the token.
+async fn ask(address: SocketAddr, token: &Token, request: &JoinRequest) -> Result<JoinAnswer, JoinError> {
     let to = Endpoint::Tls(address);
     let unreachable = |detail: String| JoinError::Unreachable { to, detail };
     let tcp = TcpStream::connect(address).await.map_err(|error| unreachable(error.to_string()))?;
@@ -181,28 +216,13 @@ async fn request_credential(
     if !matches!(identity.role, Role::Namespace | Role::Admin) {
         return Err(JoinError::NotNamespace { to });
     }
-    let fits = host.char_indices().map(|(at, c)| at + c.len_utf8()).take_while(|end| *end <= MAX_HOST_BYTES);
-    let host = host[..fits.last().unwrap_or(0)].to_owned();
-    let request = JoinRequest { secret: token.secret, role, key: key.public(), host, replaces };
-    let malformed = |error: JoinMessageError| unreachable(error.to_string());
     let exchange = async {
-        write_message(&mut stream, &encode(&request).map_err(io::Error::other)?).await?;
+        write_message(&mut stream, &encode(request).map_err(io::Error::other)?).await?;
         read_message_up_to(&mut stream, MAX_JOIN_BYTES).await
     };
     let answer = exchange.await.map_err(|error| unreachable(error.to_string()))?;
-    match decode::<JoinAnswer>(&answer) {
-        Ok(JoinAnswer::Granted { certificate, authority }) => {
-            let credential = key.credential(&certificate, &authority, token.authority)?;
-            let granted = credential.identity();
-            if granted.role != role || granted.cluster != token.cluster {
-                return Err(malformed(JoinMessageError::Malformed));
-            }
-            Ok(credential)
-        }
-        Ok(JoinAnswer::Refused(refusal)) => Err(JoinError::Refused(refusal)),
-        Err(JoinMessageError::OtherVersion { theirs }) => {
-            Err(JoinError::Refused(JoinRejection::OtherVersion { theirs }))
-        }
-        Err(error) => Err(malformed(error)),
-    }
+    decode(&answer).map_err(|error| match error {
+        JoinMessageError::OtherVersion { theirs } => JoinError::Refused(JoinRejection::OtherVersion { theirs }),
+        error => unreachable(error.to_string()),
+    })
 }

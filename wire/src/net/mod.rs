@@ -63,7 +63,7 @@ pub use config::NetConfig;
 pub use counters::{Counter, Counters};
 pub use error::{Delivery, NetError, Whose};
 pub use holder::{Holder, Restrictions};
-pub use joining::{JoinError, JoinHandler, join, join_in_place_of};
+pub use joining::{JoinError, JoinHandler, forward_join, join, join_in_place_of};
 pub use memory::{Fate, FaultSchedule, MemoryHub, Observed};
 pub use pki::{Authority, Credential, CredentialError, JoinKey};
 pub use probe::Probed;

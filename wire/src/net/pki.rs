@@ -166,6 +166,11 @@ impl Authority {
         self.cluster
     }
 
+    /// The fingerprint by which a token names this authority.
+    pub fn fingerprint(&self) -> Fingerprint {
+        Fingerprint::of(&self.certificate)
+    }
+
     /// Issues a credential for ten years.
     pub fn issue(&self, role: Role, node: NodeId) -> Result<Credential, CredentialError> {
         self.issue_with((role, node), Restrictions::default(), from_now())

@@ -4,16 +4,16 @@ use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use wire::handshake::Role;
-use wire::join::{JoinAnswer, JoinRejection, JoinRequest, PublicKey, Replaced, TokenHash};
+use wire::join::{JoinAnswer, JoinRejection, JoinRequest, Replaced};
 use wire::meta::{ClusterReply, Timestamp};
-use wire::net::{BoxFuture, JoinHandler, Restrictions};
+use wire::net::{BoxFuture, Endpoint, JoinHandler, Restrictions, forward_join};
 use wire::status::Status;
 
 use crate::auth::Auth;
 use crate::bricks::chain::pools::loses_data;
 use crate::command::{NewToken, Op, Outcome};
 use crate::config::{MAX_TOKEN_TTL_S, MAX_TOKEN_USES};
-use crate::store::{Read, keys};
+use crate::store::keys;
 use crate::sync::lock;
 use crate::txn::load;
 
@@ -46,19 +46,30 @@ impl Auth {
         Ok(ClusterReply::Done)
     }
 
-    /// Answers a join request, and logs the result.
+    /// Answers a join request, and logs the result. A follower passes the request on to the leader.
     async fn admit_node(&self, request: JoinRequest, from: &str) -> JoinAnswer {
-        let JoinRequest { secret, role, key, host, replaces } = request;
-        let answer = self.certify(secret.hash(), role, (&key, &host), replaces).await;
-        match &answer {
-            JoinAnswer::Granted { .. } => {
+        let JoinRequest { role, key, host, .. } = &request;
+        let Some(authority) = &self.ctx.config.authority else {
+            return JoinAnswer::Refused(JoinRejection::Busy);
+        };
+        // A server that was followed has a term at least as high, so the request cannot travel in a circle.
+        if let Err(Status::NotLeader(Some(Endpoint::Tls(leader)))) = self.ctx.check_leader() {
+            tracing::info!(%role, host, from, %leader, "passing a join request on to the leader");
+            return forward_join(leader, authority, &request).await.unwrap_or_else(|error| {
+                tracing::info!(%error, "could not pass a join request on");
+                JoinAnswer::Refused(JoinRejection::Busy)
+            });
+        }
+        match self.certify(&request).await {
+            Ok(certificate) => {
                 tracing::info!(%role, node = %key.node(), host, from, "admitted a new node to the cluster");
+                JoinAnswer::Granted { certificate, authority: authority.certificate_pem().to_owned() }
             }
-            JoinAnswer::Refused(rejection) => {
+            Err(rejection) => {
                 tracing::info!(%role, host, from, %rejection, "rejected a join request");
+                JoinAnswer::Refused(rejection)
             }
         }
-        answer
     }
 
     /// The reason why a brick cannot be replaced, if there is one. The replacement itself checks this again.
@@ -75,35 +86,22 @@ impl Auth {
         }
     }
 
-    async fn certify(
-        &self,
-        hash: TokenHash,
-        role: Role,
-        (key, host): (&PublicKey, &str),
-        replaces: Option<Replaced>,
-    ) -> JoinAnswer {
-        let rejected = JoinAnswer::Refused;
-        let Some(authority) = &self.ctx.config.authority else { return rejected(JoinRejection::Busy) };
+    /// Redeems the request's token, and returns the certificate.
+    async fn certify(&self, request: &JoinRequest) -> Result<String, JoinRejection> {
+        let JoinRequest { role, ref key, ref host, replaces, .. } = *request;
         if role == Role::Admin || !key.is_well_formed() {
-            return rejected(JoinRejection::Malformed);
+            return Err(JoinRejection::Malformed);
         }
         // Only the leader is sure to know every token. The node tries another server.
         if self.ctx.check_leader().is_err() || self.ctx.log.read_barrier().await.is_err() {
-            return rejected(JoinRejection::Busy);
+            return Err(JoinRejection::Busy);
         }
-        // An unknown token is rejected without a proposal, so that guessing tokens causes no disk flush.
-        match self.ctx.db.get(&keys::token(hash)) {
-            Ok(Some(_)) => {}
-            Ok(None) => return rejected(JoinRejection::Unknown),
-            Err(error) => {
-                self.ctx.store_failed(&error);
-                return rejected(JoinRejection::Busy);
-            }
-        }
+        let presented = self.presented_token(request)?;
+        let hash = presented.hash;
         if let Some(replaced) = replaces {
             self.bricks.until_liveness_known(replaced.brick).await;
             if let Some(rejection) = self.replacement_obstacle(replaced) {
-                return rejected(rejection);
+                return Err(rejection);
             }
         }
         // Read before the token is redeemed, because a sweep that deletes the token also deletes this record.
@@ -111,21 +109,17 @@ impl Auth {
             Ok(restrictions) => restrictions.unwrap_or_default(),
             Err(error) => {
                 self.ctx.store_failed(&error);
-                return rejected(JoinRejection::Busy);
+                return Err(JoinRejection::Busy);
             }
         };
         let redeem = Op::RedeemToken { hash, role, node: key.node(), now: self.steady_now() };
         match self.ctx.propose(redeem).await {
             Ok(Outcome::Joined(None)) => {}
-            Ok(Outcome::Joined(Some(rejection))) => return rejected(rejection),
-            Ok(_) | Err(_) => return rejected(JoinRejection::Busy),
+            Ok(Outcome::Joined(Some(rejection))) => return Err(rejection),
+            Ok(_) | Err(_) => return Err(JoinRejection::Busy),
         }
-        match self.issue((role, key.node()), restrictions, key, host).await {
-            Ok(certificate) => {
-                JoinAnswer::Granted { certificate, authority: authority.certificate_pem().to_owned() }
-            }
-            Err(_) => rejected(JoinRejection::Busy),
-        }
+        self.create_role_tokens(&presented, request).await?;
+        self.issue((role, key.node()), restrictions, key, host).await.map_err(|_| JoinRejection::Busy)
     }
 }
 

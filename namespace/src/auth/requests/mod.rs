@@ -3,4 +3,5 @@
 mod access;
 mod credentials;
 pub(super) mod grants;
+mod hosts;
 pub mod join;

@@ -1,0 +1,3 @@
+//! `brickyard setup`, `join` and `leave`.
+
+pub mod invitation;
