@@ -669,7 +669,7 @@ pub fn named(chains: &[ChainId]) -> String {
 }
 
 /// The message for a rejected request, with advice.
-fn rejection(brick: BrickId, why: &BrickRejection) -> String {
+pub(crate) fn rejection(brick: BrickId, why: &BrickRejection) -> String {
     match why {
         BrickRejection::Unknown => format!("there is no brick {brick}: see `brickyard brick list`"),
         BrickRejection::HoldsChains(chains) => format!(

@@ -59,6 +59,8 @@ pub const SPILL_FILES: [&str; 2] = ["summary.0", "summary.1"];
 pub const DATA_NAME: &str = "data";
 /// First part of the names of the owner table's files.
 pub const OWNERS_NAME: &str = "owners";
+/// First part of the name of a subdirectory with the files of a removed brick. A new brick may lie beside it.
+pub const REMOVED_PREFIX: &str = "removed-brick-";
 const OWNERS_FILE: &str = "owners.0";
 /// Bytes of a segment of the journal.
 const SEGMENT_BYTES: u64 = 16 << 20;
@@ -115,6 +117,7 @@ pub fn foreign_entry(dir: &Path) -> Result<Option<String>, DirError> {
         let metadata = entry.metadata().map_err(at(&entry.path()))?;
         let ours = match name.to_str() {
             Some(LOCK_FILE | INDEX_DIR | NODE_DIR | "lost+found" | "brick.json.new") => true,
+            Some(name) if name.starts_with(REMOVED_PREFIX) => metadata.is_dir(),
             // A directory without an identity has never stored data.
             Some(name) if JOURNAL_FILES.contains(&name) => is_ours_or_blank(&entry.path(), log::is_segment)?,
             Some(INCARNATIONS_FILE) => is_ours_or_blank(&entry.path(), incarnations::is_slot)?,

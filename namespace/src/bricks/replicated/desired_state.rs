@@ -158,7 +158,7 @@ pub fn order(txn: &mut Txn<'_>, order: &Order) -> TxnResult<Option<BrickRejectio
 }
 
 /// Why the other bricks could not hold the chains of this one.
-fn obstacle_to_drain(map: &ClusterMap, desired: &DesiredState, brick: BrickId) -> Option<BrickRejection> {
+pub fn obstacle_to_drain(map: &ClusterMap, desired: &DesiredState, brick: BrickId) -> Option<BrickRejection> {
     let stays = |other: &BrickInfo| other.id != brick && !desired.draining.contains(&other.id);
     let held: BTreeSet<PoolId> = map.chains_of(brick).map(|chain| chain.id.pool()).collect();
     let mut held = held.iter().filter_map(|pool| map.pool(*pool));
