@@ -20,6 +20,8 @@ use crate::mount::{lock_attributes, quota_attributes, rollback_attribute, trash,
 
 /// Reading this attribute flushes the whole mount. It stands in for `syncfs`, which the kernel does not pass on.
 pub const SYNC_XATTR: &str = "trusted.brickyard.sync";
+/// The ID of the mount's cluster. The kernel checks no permission for `system.*`, so the answer needs no server.
+const CLUSTER_XATTR: &[u8] = b"system.brickyard.cluster";
 
 /// Whether a name is a system attribute that Brickyard does not support.
 fn is_foreign(name: &[u8]) -> bool {
@@ -107,6 +109,9 @@ impl Adapter {
         size: u32,
         reply: Reply,
     ) {
+        if attribute == CLUSTER_XATTR {
+            return answer_xattr(reply, size, Ok(self.client.map().cluster.to_string().into()));
+        }
         if is_foreign(attribute) {
             return reply.error(Errno::OPNOTSUPP);
         }
