@@ -469,7 +469,7 @@ impl Adapter {
             O::Destroy => reply.ok(),
             O::Unknown(opcode) => {
                 tracing::debug!(opcode, "the kernel sent an unsupported request");
-                reply.error(Errno::NOSYS);
+                reply.not_implemented();
             }
             // The request loop handles these itself.
             O::Forget { .. } | O::BatchForget { .. } | O::Interrupt { .. } => reply.error(Errno::INVAL),

@@ -129,8 +129,19 @@ impl Reply {
         self.send(&[&output.0])
     }
 
-    pub(in crate::mount) fn error(mut self, errno: Errno) {
+    /// Replies that this kind of request is not implemented. The kernel then never sends one again.
+    pub(in crate::mount) fn not_implemented(mut self) {
         self.observer = None;
+        self.asked.error(Errno::NOSYS);
+    }
+
+    /// Replies with an error. The `ENOSYS` of a system call becomes `EIO`: see [`Reply::not_implemented`].
+    pub(in crate::mount) fn error(mut self, mut errno: Errno) {
+        self.observer = None;
+        if errno == Errno::NOSYS {
+            tracing::warn!("a request has failed because this kernel lacks or forbids a system call of Linux 5.4");
+            errno = Errno::IO;
+        }
         if errno == Errno::INTR {
             self.waits.take_if(|interrupts| interrupts.requeue_if_recalled(self.asked.unique));
         }
@@ -418,6 +429,12 @@ pub(super) mod tests {
         let mut bytes = Vec::new();
         reader.read_to_end(&mut bytes).unwrap();
         assert_eq!(bytes.len(), OUT_HEAD);
+    }
+
+    #[test]
+    fn a_missing_system_call_disables_no_kind_of_request() {
+        assert_eq!(heard(|reply| reply.error(Errno::NOSYS)).0, -Errno::IO.raw_os_error());
+        assert_eq!(heard(Reply::not_implemented).0, -Errno::NOSYS.raw_os_error());
     }
 
     /// A waiting request stays registered until its reply.
