@@ -19,7 +19,8 @@ pub struct ClusterProvider;
 impl control::Provider for ClusterProvider {
     fn token(&self, credential: &Path, join: Option<&str>, ttl: Duration) -> Result<String, String> {
         let options = token::Options::new(token::Joiner::Role(Role::Client), credential, ttl);
-        token::create(&token::Options { join: join.map(str::to_owned), ..options }).map_err(|error| one_line(&error))
+        token::create(&token::Options { join: join.map(str::to_owned), ..options })
+            .map_err(|error| one_line(&error))
     }
 
     fn power(&self, root: &Path, node: &str, on: bool, limit: Duration) -> Result<(), String> {

@@ -117,7 +117,8 @@ pub(crate) fn read_checked(digits: &str) -> Result<Vec<u8>, TokenError> {
     let nibble = |digit: &u8| char::from(*digit).to_digit(16);
     // Two hexadecimal digits are at most 255.
     let byte = |pair: &[u8]| Some((nibble(pair.first()?)? * 16 + nibble(pair.get(1)?)?) as u8);
-    let bytes: Vec<u8> = digits.as_bytes().chunks(2).map(byte).collect::<Option<_>>().ok_or(TokenError::Damaged)?;
+    let bytes: Vec<u8> =
+        digits.as_bytes().chunks(2).map(byte).collect::<Option<_>>().ok_or(TokenError::Damaged)?;
     match bytes.split_last_chunk() {
         Some((body, sum)) if checksum(body) == *sum => Ok(body.to_vec()),
         _ => Err(TokenError::Damaged),

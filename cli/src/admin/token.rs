@@ -106,7 +106,10 @@ pub(crate) fn create(options: &Options) -> Result<String> {
         !is_restricted || options.role == Joiner::Role(Role::Client),
         "--read-only, --dir and --no-root are only for clients"
     );
-    ensure!(!options.no_admin || options.role == Joiner::Host, "--no-admin is only for `brickyard token host`");
+    ensure!(
+        !options.no_admin || options.role == Joiner::Host,
+        "--no-admin is only for `brickyard token host`"
+    );
     let credential = connection::credential(&file)?;
     let Ok(ttl_s) = u32::try_from(options.ttl.as_secs()) else { bail!("--ttl: at most a year (365d)") };
     let token = Token {

@@ -206,7 +206,11 @@ impl Admin {
             other => bail!("unexpected reply from the namespace: {other:?}"),
         };
         servers.sort_by_key(|server| !server.leads);
-        Ok(servers.iter().filter(|server| server.votes).filter_map(|server| server.endpoint.address()).collect())
+        Ok(servers
+            .iter()
+            .filter(|server| server.votes)
+            .filter_map(|server| server.endpoint.address())
+            .collect())
     }
 
     /// The end of the change journal.

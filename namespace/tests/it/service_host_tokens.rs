@@ -48,7 +48,8 @@ impl Server {
     async fn order(&self, request: ClusterRequest) {
         let admin = net(&self.authority, &MemoryHub::new(), Role::Admin, 250);
         until("the leader has done it", async || {
-            let reply = call(&admin, self.config.listen, None, 0, MetaRequest::Cluster(request.clone())).await;
+            let reply =
+                call(&admin, self.config.listen, None, 0, MetaRequest::Cluster(request.clone())).await;
             matches!(reply, Ok(MetaReply::Cluster(ClusterReply::Done))).then_some(())
         })
         .await;

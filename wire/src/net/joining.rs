@@ -152,7 +152,8 @@ pub async fn forward_join(
     authority: &Authority,
     request: &JoinRequest,
 ) -> Result<JoinAnswer, JoinError> {
-    let token = Token { cluster: authority.cluster(), authority: authority.fingerprint(), secret: request.secret };
+    let token =
+        Token { cluster: authority.cluster(), authority: authority.fingerprint(), secret: request.secret };
     // The caller must get an answer within its own time limit.
     timeout(JOIN_TIMEOUT / 2, ask(leader, &token, request)).await.unwrap_or_else(|_| {
         Err(JoinError::Unreachable { to: Endpoint::Tls(leader), detail: "no answer in time".to_owned() })
@@ -222,7 +223,9 @@ async fn ask(address: SocketAddr, token: &Token, request: &JoinRequest) -> Resul
     };
     let answer = exchange.await.map_err(|error| unreachable(error.to_string()))?;
     decode(&answer).map_err(|error| match error {
-        JoinMessageError::OtherVersion { theirs } => JoinError::Refused(JoinRejection::OtherVersion { theirs }),
+        JoinMessageError::OtherVersion { theirs } => {
+            JoinError::Refused(JoinRejection::OtherVersion { theirs })
+        }
         error => unreachable(error.to_string()),
     })
 }

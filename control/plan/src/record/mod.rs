@@ -12,6 +12,7 @@ use crate::ranges::Ranges;
 use crate::request::is_default;
 use crate::slurm::Signal;
 
+pub(crate) use exit::UNBEGUN_RUNS_MAX;
 pub use exit::{Exit, Usage, Verdict, failed};
 pub use job::{BAD_ENDS_MAX, Finished, Job, Phase, Run, TaskEnd};
 pub use new_job::NewJob;

@@ -139,7 +139,9 @@ impl Reply {
     pub(in crate::mount) fn error(mut self, mut errno: Errno) {
         self.observer = None;
         if errno == Errno::NOSYS {
-            tracing::warn!("a request has failed because this kernel lacks or forbids a system call of Linux 5.4");
+            tracing::warn!(
+                "a request has failed because this kernel lacks or forbids a system call of Linux 5.4"
+            );
             errno = Errno::IO;
         }
         if errno == Errno::INTR {

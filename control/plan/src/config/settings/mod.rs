@@ -30,11 +30,11 @@ pub use stored::{InForce, create, read_texts, read_texts_to_change};
 
 /// The files, each with its text in a new cluster.
 pub(crate) const STOCK: [(&str, &str); 5] = [
-    (queues::FILE, include_str!("stock/queues.toml")),
-    (hosts::FILE, include_str!("stock/hosts.toml")),
-    (users::FILE, include_str!("stock/users.toml")),
-    (policy::FILE, include_str!("stock/scheduler.toml")),
-    (machines::FILE, include_str!("stock/machines.toml")),
+    (queues::FILE, include_str!("../stock/queues.toml")),
+    (hosts::FILE, include_str!("../stock/hosts.toml")),
+    (users::FILE, include_str!("../stock/users.toml")),
+    (policy::FILE, include_str!("../stock/scheduler.toml")),
+    (machines::FILE, include_str!("../stock/machines.toml")),
 ];
 
 /// The text of each file by its name. A missing file counts as empty.
