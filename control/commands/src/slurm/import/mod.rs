@@ -132,7 +132,7 @@ pub fn import_slurm(root: &Path, given: &SlurmFiles, is_dry_run: bool) -> Result
     let mut report = ImportReport::default();
     report.add_remarks(sources);
     if report.mistakes.is_empty() && is_empty {
-        report.mistakes.push(format!("{}: it has no settings", files::shown(&given.conf)));
+        report.mistakes.push(format!("{}: it has no settings", files::shown(&given.conf).display()));
     }
     if !report.mistakes.is_empty() {
         return Ok(report);
