@@ -114,8 +114,9 @@ impl Layout {
         let found = disk::read_bounded(&path, 64).map_err(|e| {
             if e.is_not_found() {
                 Error::Config(format!(
-                    "{} isn't a control directory (it has no file \"id\"): is the filesystem mounted? Has a master been started?",
-                    self.root.display()
+                    "{} isn't a control directory (it has no file \"id\"): mount the filesystem; if it has never had a master, {}",
+                    self.root.display(),
+                    crate::advice::START_MASTER
                 ))
             } else {
                 e

@@ -18,6 +18,7 @@
 //! | [`request`] | waiting for the effect of a request |
 //! | [`version`] | the cluster version, which gates new formats |
 //! | [`rollback`] | noticing a rollback of the namespace, and the files that it has left without data |
+//! | [`advice`] | the commands that add a missing part of a cluster |
 //! | [`mounts`] | the kernel's mount table |
 //! | [`host_list`] | expanding and compressing lists such as `n[01-64]` |
 //! | [`names`], [`pattern`], [`users`], [`clock`] | valid names, wildcards, the user database, time |
@@ -32,6 +33,7 @@
 //! 4. The owner of a file does not prove who has sent it (`a_borrowed_file_is_refused`).
 
 pub mod access;
+pub mod advice;
 pub mod clock;
 pub mod disk;
 pub mod drop_box;

@@ -35,7 +35,8 @@ fn spread_prefers_hosts_without_vms_and_pack_the_fullest() {
         assert_eq!((0..5).map(|_| add(&mut bench, policy).unwrap()).collect::<String>(), hosts);
         assert_eq!(
             add(&mut bench, policy).unwrap_err(),
-            "no host fits (all.q@c: QEMU is not installed there; all.q@a, all.q@b: all its slots are in use)"
+            "no host fits (all.q@c: QEMU is not installed there (install the package qemu-system-x86 or qemu-kvm); \
+             all.q@a, all.q@b: all its slots are in use)"
         );
     }
 }

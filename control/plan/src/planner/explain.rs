@@ -220,7 +220,10 @@ fn obstacles(cluster: &Cluster<'_>, bounds: &Bounds<'_>) -> Vec<String> {
         }
     }
     if found.is_empty() {
-        return vec!["no host that has an agent is in the queues that the job may use".into()];
+        return vec![format!(
+            "no host that has an agent is in the queues that the job may use; {}",
+            files::advice::START_AGENT
+        )];
     }
     found
         .into_iter()

@@ -35,7 +35,9 @@ impl fmt::Display for Obstacle<'_> {
             Obstacle::NotRequested => f.write_str("the job has not requested it"),
             Obstacle::Plain(text) => f.write_str(text),
             Obstacle::Limit(name) => write!(f, "its limit {name} is below the request"),
-            Obstacle::Lacks(IMAGE) => f.write_str("QEMU is not installed there"),
+            Obstacle::Lacks(IMAGE) => {
+                f.write_str("QEMU is not installed there (install the package qemu-system-x86 or qemu-kvm)")
+            }
             Obstacle::Lacks(name) => write!(f, "it does not offer the requested {name}"),
             Obstacle::Less(name) => write!(f, "it has less {name} than the job requests"),
             Obstacle::Forced(name) => write!(f, "it takes only jobs that request {name}"),

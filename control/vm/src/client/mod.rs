@@ -141,7 +141,10 @@ impl Client {
                 master_seen = Instant::now();
             }
             if master_seen.elapsed() > MASTER_WITHIN {
-                return refuse("no master is active, and VMs need one for every change".into());
+                return refuse(format!(
+                    "no master is active, and VMs need one for every change: {}",
+                    files::advice::START_MASTER
+                ));
             }
             Ok(None)
         })

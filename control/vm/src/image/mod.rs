@@ -196,9 +196,9 @@ impl Image {
             (None, Some((_, full))) => {
                 refuse(format!("{full} is another user's image: give its full name to use it"))
             }
-            (None, None) => {
-                refuse(format!("there is no image {name}; `brickyard image list` shows the images"))
-            }
+            (None, None) => refuse(format!(
+                "there is no image {name}; `brickyard image list` shows the images, and `brickyard image build` or `import` adds one"
+            )),
         }
     }
 
