@@ -109,7 +109,7 @@ fn x_clients_reach_the_users_display() {
         xauth -q add :0 . $cookie 2>/dev/null
         Xvfb -displayfd 3 -auth authority -screen 0 321x200x24 3>number 2>/dev/null & server=$!
         until [ -s number ]; do sleep 0.05; done; export DISPLAY=:$(cat number); xauth -q add $DISPLAY . $cookie
-        size='xdpyinfo | grep -o 321x200'
+        size='xdpyinfo | grep -m1 -o 321x200'
         XAUTHORITY=/dev/null xdpyinfo >/dev/null 2>&1 || echo refused
         srun -Q -N2 --x11 sh -c "$size; xauth list | grep -c $cookie; xwd -root -silent | wc -c | grep -c '^2[56]....$'" | sort | xargs
         salloc -Q -N2 --x11=last srun -l sh -c "[ \$DISPLAY = $DISPLAY ] || $size"
