@@ -25,7 +25,7 @@ pub mod image;
 pub mod installer;
 pub mod inventory;
 mod maintenance;
-mod network;
+pub mod network;
 pub mod power;
 pub mod presence;
 mod program;

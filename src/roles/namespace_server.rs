@@ -15,7 +15,7 @@ use cli::connect::address::{addresses, ensure_local, reachable};
 use cli::connect::connection::Admin;
 use cli::connect::joining;
 use cli::dirs::namespace_dir::{
-    IDENTITY, Identity, KIND, admin_credential, config, ensure_database, holds_server, new_server_id,
+    IDENTITY, Identity, KIND, STATE, UNFINISHED, admin_credential, config, ensure_database, holds_server, new_server_id,
     open_error, with_servers,
 };
 use cli::process::lifecycle::{self, EXIT_REMOVED, StopSignals};
@@ -73,21 +73,19 @@ pub fn init(options: &InitOptions) -> Result<ExitCode> {
         "{} holds a cluster already: start it with `brickyard namespace --dir`",
         dir.display()
     );
-    if let Some(what) = dirs::foreign_entry(dir, &["lock"])? {
+    let unfinished = dir.join(UNFINISHED);
+    let mut ours = vec!["lock", UNFINISHED];
+    if unfinished.exists() {
+        ours.extend(["ca.pem", "admin.cred", "server.cred", STATE]);
+    }
+    if let Some(what) = dirs::foreign_entry(dir, &ours)? {
         bail!("{} is not empty ({what} is in it): give an empty or new directory", dir.display());
     }
     ensure_local(listen, false)?;
     dirs::create(dir)?;
     let _lock = dirs::lock(&dir.join("lock"))?;
+    ensure!(!holds_server(dir), "another `brickyard init` has just made a cluster in {}", dir.display());
     let cluster = ClusterId(random_id()?);
-    let authority = Authority::create(cluster)?;
-    authority.save(&dir.join("ca.pem"))?;
-    let issue = |role| -> Result<Credential> {
-        Ok(authority.issue(role, NodeId(random_id()?))?.with_namespaces(vec![Endpoint::Tls(listen)]))
-    };
-    issue(Role::Admin)?.save(&admin_credential(dir))?;
-    let server = issue(Role::Namespace)?;
-    server.save(&dir.join("server.cred"))?;
     let identity = Identity {
         cluster: cluster.to_string(),
         listen,
@@ -98,6 +96,18 @@ pub fn init(options: &InitOptions) -> Result<ExitCode> {
         counted: true,
         removed: false,
     };
+    dirs::write(&unfinished, KIND, &identity)?;
+    if dir.join(STATE).exists() {
+        std::fs::remove_dir_all(dir.join(STATE)).context("cannot remove the state of an interrupted init")?;
+    }
+    let authority = Authority::create(cluster)?;
+    authority.save(&dir.join("ca.pem"))?;
+    let issue = |role| -> Result<Credential> {
+        Ok(authority.issue(role, NodeId(random_id()?))?.with_namespaces(vec![Endpoint::Tls(listen)]))
+    };
+    issue(Role::Admin)?.save(&admin_credential(dir))?;
+    let server = issue(Role::Namespace)?;
+    server.save(&dir.join("server.cred"))?;
     // The server creates its database here, once. At any later start a missing database is a loss.
     lifecycle::run(async {
         let net = Net::new(&server, MemoryHub::new(), NetConfig::default())?;
@@ -107,7 +117,9 @@ pub fn init(options: &InitOptions) -> Result<ExitCode> {
         running.stop().await;
         anyhow::Ok(())
     })?;
-    dirs::write(&dir.join(IDENTITY), KIND, &identity)?;
+    std::fs::rename(&unfinished, dir.join(IDENTITY))
+        .and_then(|()| std::fs::File::open(dir)?.sync_all())
+        .with_context(|| format!("cannot write {}", dir.join(IDENTITY).display()))?;
     println!(
         "cluster {cluster} is in {dir}\n\
          start it:         brickyard namespace --dir {dir}\n\
@@ -211,7 +223,7 @@ fn join(dir: &Path, options: &ServerOptions) -> Result<()> {
         .listen
         .context("give --listen ADDR:PORT: the address at which other machines reach this one")?;
     let listen = reachable(listen)?;
-    let ours = ["lock", "server.cred", "server.cred.key", "ca.pem"];
+    let ours = ["lock", "server.cred", "server.cred.key", "ca.pem", IDENTITY];
     if let Some(what) = dirs::foreign_entry(dir, &ours)? {
         bail!("{} is not empty ({what} is in it): give an empty or new directory", dir.display());
     }

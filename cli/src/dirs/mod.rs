@@ -121,7 +121,7 @@ pub fn ensure_usable(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The first entry of a directory that is not in `ours`. A missing directory counts as empty.
+/// The first entry of a directory that is not in `ours`, or the temporary file of one. A missing directory counts as empty.
 ///
 /// # Errors
 /// The directory cannot be read.
@@ -133,7 +133,11 @@ pub fn foreign_entry(dir: &Path, ours: &[&str]) -> Result<Option<String>> {
     };
     for entry in entries {
         let name = entry.with_context(|| format!("cannot read {}", dir.display()))?.file_name();
-        if name != "lost+found" && !ours.iter().any(|own| name == *own) {
+        let text = name.to_string_lossy();
+        // A temporary file ends in `.new`, or in that and a process ID.
+        let published = text.trim_end_matches(|char: char| char.is_ascii_digit()).strip_suffix(".new.");
+        let published = published.or(text.strip_suffix(".new")).unwrap_or(&text);
+        if name != "lost+found" && !ours.contains(&published) && !ours.contains(&&*text) {
             return Ok(Some(name.display().to_string()));
         }
     }
@@ -344,5 +348,10 @@ mod tests {
         }
         assert_eq!(foreign_entry(dir.path(), &["lock"]).unwrap(), None);
         assert_eq!(foreign_entry(dir.path(), &[]).unwrap(), Some("lock".to_owned()));
+        for name in ["ca.pem.new", "ca.pem.new.4711"] {
+            fs::write(dir.path().join(name), "").unwrap();
+        }
+        assert_eq!(foreign_entry(dir.path(), &["lock", "ca.pem"]).unwrap(), None);
+        assert!(foreign_entry(dir.path(), &["lock"]).unwrap().is_some());
     }
 }

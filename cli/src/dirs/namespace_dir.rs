@@ -33,6 +33,8 @@ pub const KIND: Kind = Kind {
 };
 /// The name of the identity file.
 pub const IDENTITY: &str = "member.json";
+/// The name of the identity file until `init` has made all other parts. Such a server has never run.
+pub const UNFINISHED: &str = "member.unfinished";
 /// The name of the directory with the state.
 pub const STATE: &str = "state";
 

@@ -92,6 +92,9 @@ pub struct AddOptions {
     /// compute, disk or master
     #[arg(long, default_value = "compute")]
     role: Role,
+    /// Make no host group and no queue, and keep the slots of a disk or master node
+    #[arg(long)]
+    keep_queues: bool,
     #[command(flatten)]
     extras: Extras,
 }
@@ -144,10 +147,13 @@ fn commit(site: &Site, change: Change<'_>) -> Result<usize> {
 
 pub fn add(
     control: &ControlOptions,
-    AddOptions { name, mac, address, group, role, extras }: AddOptions,
+    AddOptions { name, mac, address, group, role, keep_queues, extras }: AddOptions,
 ) -> Result<()> {
     let site = site(control)?;
     let (names, mut change) = (distinct(name)?, Change::begin(&site)?);
+    if keep_queues {
+        change.keep_queues();
+    }
     for (place, name) in names.iter().enumerate() {
         ensure!(
             change.inventory().find(name).is_none(),

@@ -2,17 +2,20 @@
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
-use nodes::Site;
 use nodes::users::{self, Account, Request};
 use nodes::values::{AccountName, FullName, Shell};
+use nodes::{Site, presence};
 
-use super::site;
+use super::{own_host, site};
 use crate::connect::control_directory::ControlOptions;
 use crate::term::show::{Table, plain};
 use crate::user::quota::{self, Limit};
+
+const ACCOUNT_WAIT_LIMIT: Duration = Duration::from_secs(10);
 
 /// Options of `brickyard user`.
 #[derive(Debug, Args)]
@@ -72,6 +75,9 @@ fn add(
             account.name
         );
     }
+    if !account.external {
+        await_daemon(site, &account)?;
+    }
     if quota.is_some() {
         let limit = quota::SetOptions {
             dir: account.home(site),
@@ -83,6 +89,27 @@ fn add(
         quota::run(quota::Command::Set(limit)).context("the user is added, but the quota is not set")?;
     }
     Ok(account)
+}
+
+/// Waits until the user can log in on this host. Warns if no daemon will make the account.
+fn await_daemon(site: &Site, account: &Account) -> Result<()> {
+    let name = &account.name;
+    if presence::is_running(site, &own_host())? {
+        if !account.await_on_this_host(ACCOUNT_WAIT_LIMIT)? {
+            eprintln!("brickyard: warning: {name} has no account here yet; see `journalctl -u brickyard-node`");
+        }
+        return Ok(());
+    }
+    for (host, _) in presence::all(site)? {
+        if presence::is_running(site, &host)? {
+            return Ok(());
+        }
+    }
+    eprintln!(
+        "brickyard: warning: {name} has an account on no host yet, because no node daemon runs: run `systemctl enable \
+         --now brickyard-node` on each host"
+    );
+    Ok(())
 }
 
 fn print_table(accounts: &[Account]) {

@@ -77,6 +77,10 @@ impl Inventory {
 
     /// The same for the result of [`entries`].
     pub(crate) fn select_entries(&self, entries: &[String]) -> Result<Vec<Node>> {
+        ensure!(
+            !self.nodes.is_empty(),
+            "the list of nodes is empty: `brickyard node add` adds a host, which must run `brickyard node daemon`"
+        );
         let mut meant = BTreeSet::new();
         for entry in entries {
             let wanted = entry.trim_start_matches('@').to_ascii_lowercase();
@@ -130,6 +134,7 @@ pub struct Change<'a> {
     site: &'a Site,
     before: Inventory,
     after: Inventory,
+    keeps_queues: bool,
     _lock: File,
 }
 
@@ -140,7 +145,12 @@ impl<'a> Change<'a> {
         let lock = site.lock_for_change()?;
         let before = Inventory::load(site)?;
         let after = Inventory { nodes: before.nodes.clone(), mistakes: Vec::new() };
-        Ok(Change { site, before, after, _lock: lock })
+        Ok(Change { site, before, after, keeps_queues: false, _lock: lock })
+    }
+
+    /// Leaves the scheduler's host groups, queues and slots as they are.
+    pub fn keep_queues(&mut self) {
+        self.keeps_queues = true;
     }
 
     /// The nodes with the change so far.
@@ -208,7 +218,7 @@ impl<'a> Change<'a> {
             to: after.find(&node.name).map(place),
         });
         let moves: Vec<_> = moves.filter(|one| one.from != one.to).collect();
-        if !moves.is_empty() {
+        if !moves.is_empty() && !self.keeps_queues {
             membership::move_hosts(site.root(), &moves)?;
         }
         let total = written.len() + removed.len();
@@ -361,6 +371,21 @@ pub(crate) mod tests {
         let hosts = config(&site, "hosts.toml");
         assert_eq!((hosts.get("host"), &hosts["host_group"][0]["hosts"]), (None, &vec!["n2"].into()));
         assert_eq!(Inventory::load(&site).unwrap().nodes, [node(2)]);
+    }
+
+    #[test]
+    fn a_node_can_leave_the_queues_as_they_are() {
+        let (_dir, site) = site();
+        let error = Inventory::load(&site).unwrap().select("all").unwrap_err();
+        assert!(error.to_string().contains("brickyard node add"), "{error}");
+        let texts = || ["hosts", "queues"].map(|name| records::text(&site.root().join(format!("config/{name}.toml"))).unwrap());
+        let before = texts();
+        let mut change = Change::begin(&site).unwrap();
+        change.keep_queues();
+        change.put(node(1)).unwrap();
+        change.put(Node { role: Role::Master, ..node(2) }).unwrap();
+        assert_eq!(change.commit().unwrap(), 2);
+        assert_eq!(texts(), before);
     }
 
     #[test]

@@ -7,6 +7,7 @@ mod home;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use nix::unistd::{Gid, Group, Uid, User};
@@ -78,6 +79,21 @@ impl Account {
 
     fn store(&self, site: &Site) -> Result<()> {
         records::store_saved(&site.users().join(format!("{}.toml", self.name)), self)
+    }
+
+    /// Waits until this host has a user of the account's name and uid. Returns false after `limit`.
+    ///
+    /// # Errors
+    /// The host's users cannot be read.
+    pub fn await_on_this_host(&self, limit: Duration) -> Result<bool> {
+        let start = Instant::now();
+        while User::from_name(&self.name)?.is_none_or(|user| user.uid.as_raw() != self.uid) {
+            if start.elapsed() > limit {
+                return Ok(false);
+            }
+            std::thread::sleep(Duration::from_millis(50));
+        }
+        Ok(true)
     }
 
     /// The home directory on this machine.

@@ -1,0 +1,116 @@
+//! `brickyard setup` and `brickyard join`: their options, and the order of checks and steps.
+
+use std::fmt;
+use std::fs::File;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::Args;
+use rustix::fs::Mode;
+
+use super::invitation::Invitation;
+use super::present::{ADMIN_CREDENTIAL, Present};
+use super::roles::{self, NEEDS_TOKEN, Origin};
+use super::step;
+use super::summary::{self, Storage};
+
+/// Options of `brickyard setup`.
+#[derive(Debug, Args)]
+pub struct Options {
+    /// Store data on this device, or in this empty directory; repeat it for several
+    #[arg(long = "disk", value_name = "DEVICE|DIR")]
+    pub(super) disks: Vec<PathBuf>,
+    /// Create a filesystem on each device of --disk that is empty
+    #[arg(long, requires = "disks")]
+    pub(super) format: bool,
+    /// The IP address at which other hosts reach this one
+    #[arg(long, value_name = "ADDR")]
+    pub(super) address: Option<IpAddr>,
+    /// The mount point; use the same on all hosts [default: /mnt/brickyard]
+    #[arg(long, value_name = "DIR")]
+    pub(super) mount: Option<PathBuf>,
+    /// Check the host and print the commands, but change nothing
+    #[arg(long)]
+    pub(super) dry_run: bool,
+}
+
+/// Options of `brickyard join`.
+#[derive(Args)]
+pub struct JoinOptions {
+    /// The token from `brickyard setup` or `brickyard token host`
+    token: Option<String>,
+    /// File with the token; other users can see a command line
+    #[arg(long, value_name = "FILE", conflicts_with = "token")]
+    token_file: Option<PathBuf>,
+    #[command(flatten)]
+    host: Options,
+}
+
+/// It hides the token.
+impl fmt::Debug for JoinOptions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.host.fmt(f)
+    }
+}
+
+/// Keeps a second `setup` or `join` from running. It locks a directory, so that a refused command leaves no file.
+fn lock() -> Result<File> {
+    ensure!(rustix::process::geteuid().is_root(), "only root can set up a host: run this with sudo");
+    let dir = File::open("/var/lib").context("cannot open /var/lib")?;
+    dir.try_lock().context("another `brickyard setup` or `brickyard join` is running on this host")?;
+    Ok(dir)
+}
+
+/// Creates a cluster on this host, or completes it.
+///
+/// # Errors
+/// A check or a step fails. The command can be repeated.
+pub fn setup(options: &Options) -> Result<ExitCode> {
+    let _lock = lock()?;
+    let present = Present::read()?;
+    let is_first = present.namespace.as_ref().is_some_and(|identity| !identity.joined);
+    if let Some(cluster) = present.cluster.filter(|_| !is_first) {
+        bail!(
+            "this host has joined the cluster {cluster}: `brickyard join` completes it or adds a --disk, and \
+             `brickyard leave` takes it out"
+        );
+    }
+    run(options, present, Origin { is_first: true, invitation: None })
+}
+
+/// Makes this host a part of a cluster, or completes that.
+///
+/// # Errors
+/// A check or a step fails, or the token is rejected. The command can be repeated.
+pub fn join(options: &JoinOptions) -> Result<ExitCode> {
+    let from_file = options.token_file.as_deref().map(files::text_file::read).transpose()?;
+    let invitation: Option<Invitation> = options.token.as_ref().or(from_file.as_ref()).map(|text| text.parse()).transpose()?;
+    let _lock = lock()?;
+    let present = Present::read()?;
+    match (present.cluster, invitation.as_ref().map(|invitation| invitation.token.cluster)) {
+        (Some(own), Some(other)) if own != other => bail!(
+            "this host belongs to the cluster {own}, and the token to {other}: take it out with `brickyard leave` first"
+        ),
+        (None, None) => bail!("{NEEDS_TOKEN}"),
+        _ => run(&options.host, present, Origin { is_first: false, invitation }),
+    }
+}
+
+fn run(options: &Options, present: Present, origin: Origin) -> Result<ExitCode> {
+    rustix::process::umask(Mode::from_raw_mode(0o022));
+    let plan = roles::choose(options, present, origin)?;
+    step::run(&plan.storage_steps(), options.dry_run)?;
+    // A first host without a disk can mount nothing until a server has joined.
+    let has_storage = !plan.is_first
+        || !plan.bricks.is_empty()
+        || (plan.present.namespace.is_some() && Storage::read(ADMIN_CREDENTIAL)?.hosts_with_bricks > 0);
+    let mut steps = if has_storage { plan.mount_steps()? } else { Vec::new() };
+    steps.push(plan.remove_token());
+    step::run(&steps, options.dry_run)?;
+    if !options.dry_run {
+        summary::print(plan.is_first)?;
+    }
+    Ok(ExitCode::SUCCESS)
+}

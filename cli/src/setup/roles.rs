@@ -1,0 +1,122 @@
+//! Checks a host, and chooses its roles.
+//!
+//! Nothing changes, and no use of a token is taken, before all checks have passed.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+
+use super::checks::{self, Problems};
+use super::disk::{self, Disk, Wanted};
+use super::host::Options;
+use super::invitation::Invitation;
+use super::plan::{NAMESPACE_SERVERS, NewBrick, Plan, TokenSource};
+use super::present::{ADMIN_CREDENTIAL, CLIENT_CREDENTIAL, Present};
+use super::units;
+use crate::connect::address::NAMESPACE_PORT;
+
+/// The port of the brick server of `disk1`. Further disks get the following ones.
+const FIRST_BRICK_PORT: u16 = 7100;
+pub const NEEDS_TOKEN: &str = "give a token: `brickyard token host` on the first host makes one";
+
+/// How the host gets into its cluster.
+pub struct Origin {
+    /// Whether it creates the cluster.
+    pub is_first: bool,
+    pub invitation: Option<Invitation>,
+}
+
+/// Runs the checks. Unless this is a dry run, it then takes the host's use of the token, if a step needs that.
+pub fn choose(options: &Options, present: Present, Origin { is_first, invitation }: Origin) -> Result<Plan> {
+    let mut servers = present.servers.clone();
+    servers.extend(invitation.iter().flat_map(|given| &given.servers).filter(|one| !present.servers.contains(one)));
+    let mut problems = Problems::default();
+    checks::system(&mut problems);
+    let name = problems.note(checks::host_name());
+    let mount = problems.note(mount_point(options, &present)).unwrap_or(units::DEFAULT_MOUNT.to_owned());
+    let cluster = present.cluster.or(invitation.as_ref().map(|given| given.token.cluster));
+    let wanted = Wanted { paths: &options.disks, may_format: options.format, cluster, mount: Path::new(&mount) };
+    let disks = disk::inspect(&wanted, &mut problems);
+    // Without an address, the checks end with that problem.
+    let found = problems.note(address(options, &present, &servers));
+    let address = found.unwrap_or(IpAddr::from([0; 4]));
+    let bricks = with_ports(disks, address, &present)?;
+
+    let own = present.namespace.as_ref().map_or(SocketAddr::new(address, NAMESPACE_PORT), |own| own.listen);
+    let is_namespace_server = is_first || present.has_namespace_credential;
+    let can_administer = is_first || (present.namespace.is_some() && Path::new(ADMIN_CREDENTIAL).exists());
+    let needs_token = !bricks.iter().all(NewBrick::exists) || !Path::new(CLIENT_CREDENTIAL).exists();
+    let token = match (needs_token, can_administer) {
+        (false, _) => TokenSource::Unneeded,
+        (true, true) => TokenSource::Own,
+        (true, false) => TokenSource::Given(invitation.context(NEEDS_TOKEN)?),
+    };
+    let is_candidate = !bricks.is_empty() && matches!(&token, TokenSource::Given(given) if given.may_administer);
+    let has_role = |servers: &[SocketAddr]| is_namespace_server || (is_candidate && servers.len() < NAMESPACE_SERVERS);
+    if found.is_some() {
+        if has_role(&servers) {
+            problems.note(checks::port(own, units::NAMESPACE));
+        }
+        for brick in &bricks {
+            problems.note(checks::port(brick.listen, &units::brick(&brick.disk.name)));
+        }
+    }
+    if let TokenSource::Given(invitation) = &token
+        && checks::servers(&mut problems, &servers)
+        && let Some(name) = &name
+    {
+        check_against_cluster(invitation, name, &present, &mut problems);
+    }
+    problems.finish()?;
+
+    if let TokenSource::Given(invitation) = &token
+        && !options.dry_run
+    {
+        servers = invitation.redeem()?;
+    }
+    let namespace = has_role(&servers).then_some(own);
+    servers.extend(namespace.filter(|own| !servers.contains(own)));
+    Ok(Plan { present, is_first, address, namespace, servers, bricks, mount, token })
+}
+
+/// That of an earlier run, or else that of `--mount`.
+fn mount_point(options: &Options, present: &Present) -> Result<String> {
+    let earlier = present.mount.as_ref().map(|line| line.target.as_path());
+    let dir = checks::real_path(options.mount.as_deref().or(earlier).unwrap_or(Path::new(units::DEFAULT_MOUNT)))?;
+    if let Some(earlier) = earlier {
+        ensure!(earlier == dir, "this host mounts the cluster on {}: leave out --mount", earlier.display());
+    }
+    checks::mount_point(&dir)?;
+    let text = dir.display().to_string();
+    // It becomes a part of the units, where other characters have a meaning.
+    let is_plain = text.chars().all(|char| char.is_ascii_alphanumeric() || "/._-".contains(char));
+    ensure!(is_plain, "--mount {text}: give a path of letters, digits and . _ -");
+    Ok(text)
+}
+
+/// That of an earlier run, or else that of `--address`, or the obvious one.
+fn address(options: &Options, present: &Present, servers: &[SocketAddr]) -> Result<IpAddr> {
+    let earlier = present.listen().map(|listen| listen.ip());
+    if let Some((earlier, given)) = earlier.zip(options.address) {
+        ensure!(earlier == given, "this host's servers have the address {earlier}: leave out --address");
+    }
+    checks::address(earlier.or(options.address), servers)
+}
+
+/// A disk keeps its port. A new `diskN` gets the Nth, or the next that no other brick of this host has.
+fn with_ports(disks: Vec<Disk>, address: IpAddr, present: &Present) -> Result<Vec<NewBrick>> {
+    let mut taken: BTreeSet<u16> = present.bricks.iter().map(|brick| brick.listen.port()).collect();
+    let mut bricks = Vec::new();
+    for disk in disks {
+        let number = disk.name.strip_prefix("disk").and_then(|number| number.parse::<u8>().ok()).unwrap_or(1);
+        let first = FIRST_BRICK_PORT + u16::from(number.saturating_sub(1));
+        let free = (first..=u16::MAX).find(|port| !taken.contains(port)).context("no port is left")?;
+        let earlier = present.bricks.iter().find(|brick| brick.name == disk.name);
+        let listen = earlier.map_or(SocketAddr::new(address, free), |brick| brick.listen);
+        taken.insert(listen.port());
+        bricks.push(NewBrick { disk, listen });
+    }
+    Ok(bricks)
+}
