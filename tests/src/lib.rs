@@ -26,6 +26,7 @@ pub mod crowd;
 pub mod disks;
 pub mod figure;
 pub mod fleet;
+pub mod fresh;
 pub mod guests;
 pub mod hardware;
 pub mod held;

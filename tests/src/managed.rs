@@ -36,7 +36,8 @@ pub const AGENT: &str = "brickyard-agent";
 /// The unit of a node's daemon.
 pub const DAEMON: &str = "brickyard-node";
 
-const PREPARE: &str = r#"
+/// Gives a machine its own `/etc`, and the `systemctl` of [`Call`].
+pub(crate) const PREPARE: &str = r#"
 umount /usr/sbin
 for dir in /etc /usr/sbin /usr/local/lib /usr/local/share; do
   mkdir -p /srv/upper$dir /srv/work$dir
@@ -53,6 +54,34 @@ rm $at.answer; exit $code
 END
 chmod +x /usr/local/bin/systemctl
 "#;
+
+/// A `systemctl` that waits for the test's answer.
+pub(crate) struct Call {
+    request: PathBuf,
+    /// Its arguments.
+    pub line: String,
+}
+
+impl Call {
+    /// The calls that wait on a machine.
+    pub fn waiting(machine: &Machine) -> Result<Vec<Call>> {
+        let mut calls = Vec::new();
+        for entry in std::fs::read_dir(machine.file("/srv/brickyard/systemctl")?)? {
+            let request = entry?.path();
+            if request.extension().is_some_and(|ending| ending == "request") {
+                calls.push(Call { line: std::fs::read_to_string(&request)?, request });
+            }
+        }
+        Ok(calls)
+    }
+
+    /// Lets it print the output, or fail with the error.
+    pub fn answer(self, answer: Result<String>) -> Result<()> {
+        std::fs::remove_file(&self.request)?;
+        let text = answer.map_or_else(|error| format!("1\n{error:#}\n"), |output| format!("0\n{output}"));
+        Ok(std::fs::write(self.request.with_extension("answer"), text)?)
+    }
+}
 
 /// See the module.
 #[derive(Debug)]
@@ -289,22 +318,12 @@ impl Managed {
 
     /// Answers the calls of `systemctl` until a condition holds.
     pub fn serve_until(&mut self, what: &str, mut is_done: impl FnMut() -> bool) -> Result<()> {
-        let dirs = self
-            .machines
-            .iter()
-            .map(|(name, machine)| Ok((name.clone(), machine.file("/srv/brickyard/systemctl")?)));
-        let dirs = dirs.collect::<Result<Vec<_>>>()?;
+        let names: Vec<String> = self.machines.keys().cloned().collect();
         wait::until_true(what, 2 * LIMIT, || {
-            for (name, dir) in &dirs {
-                for entry in std::fs::read_dir(dir)? {
-                    let path = entry?.path();
-                    if path.extension().is_some_and(|ending| ending == "request") {
-                        let answer = self.answer(name, &std::fs::read_to_string(&path)?)?;
-                        std::fs::remove_file(&path)?;
-                        let text = answer
-                            .map_or_else(|error| format!("1\n{error:#}\n"), |output| format!("0\n{output}"));
-                        std::fs::write(path.with_extension("answer"), text)?;
-                    }
+            for name in &names {
+                for call in Call::waiting(self.machine(name)?)? {
+                    let answer = self.answer(name, &call.line)?;
+                    call.answer(answer)?;
                 }
             }
             Ok(is_done())

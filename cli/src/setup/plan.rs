@@ -104,7 +104,8 @@ impl Plan {
         }
         steps.extend(self.bricks.iter().flat_map(|brick| self.brick_steps(brick)));
         // A later run keeps the number of copies that the administrator has chosen.
-        if self.namespace.is_some() && !self.is_first && self.is_unfinished() {
+        let has_peers = !self.is_first || self.present.namespace.is_some();
+        if self.namespace.is_some() && has_peers && self.is_unfinished() {
             let is_done = || Ok(Path::new(ADMIN_CREDENTIAL).exists() && !Storage::read(ADMIN_CREDENTIAL)?.lacks_copy());
             steps.push(Step::command(["brickyard", "pool", "set", "default", "--copies", "2"]).unless(is_done));
         }

@@ -1,12 +1,15 @@
 //! Checks a host, and chooses its roles.
 //!
-//! Nothing changes, and no use of a token is taken, before all checks have passed.
+//! The host's own checks come before it presents a token. The cluster's checks come before any step.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
+use wire::map::BrickInfo;
+use wire::meta::{ClusterReply, ClusterRequest, Timestamp};
+use wire::version::Added;
 
 use super::checks::{self, Problems};
 use super::disk::{self, Disk, Wanted};
@@ -16,6 +19,7 @@ use super::plan::{NAMESPACE_SERVERS, NewBrick, Plan, TokenSource};
 use super::present::{ADMIN_CREDENTIAL, CLIENT_CREDENTIAL, Present};
 use super::units;
 use crate::connect::address::NAMESPACE_PORT;
+use crate::connect::connection;
 
 /// The port of the brick server of `disk1`. Further disks get the following ones.
 const FIRST_BRICK_PORT: u16 = 7100;
@@ -34,7 +38,7 @@ pub fn choose(options: &Options, present: Present, Origin { is_first, invitation
     servers.extend(invitation.iter().flat_map(|given| &given.servers).filter(|one| !present.servers.contains(one)));
     let mut problems = Problems::default();
     checks::system(&mut problems);
-    let name = problems.note(checks::host_name());
+    problems.note(checks::host_name());
     let mount = problems.note(mount_point(options, &present)).unwrap_or(units::DEFAULT_MOUNT.to_owned());
     let cluster = present.cluster.or(invitation.as_ref().map(|given| given.token.cluster));
     let wanted = Wanted { paths: &options.disks, may_format: options.format, cluster, mount: Path::new(&mount) };
@@ -63,22 +67,37 @@ pub fn choose(options: &Options, present: Present, Origin { is_first, invitation
             problems.note(checks::port(brick.listen, &units::brick(&brick.disk.name)));
         }
     }
-    if let TokenSource::Given(invitation) = &token
-        && checks::servers(&mut problems, &servers)
-        && let Some(name) = &name
-    {
-        check_against_cluster(invitation, name, &present, &mut problems);
+    if !is_first {
+        checks::servers(&mut problems, &servers);
     }
     problems.finish()?;
 
     if let TokenSource::Given(invitation) = &token
         && !options.dry_run
     {
-        servers = invitation.redeem()?;
+        servers = connection::runtime()?.block_on(admit(invitation, address, &present))?;
     }
     let namespace = has_role(&servers).then_some(own);
     servers.extend(namespace.filter(|own| !servers.contains(own)));
     Ok(Plan { present, is_first, address, namespace, servers, bricks, mount, token })
+}
+
+/// Takes the host's use of the token, and compares its clock and name with the cluster's. Returns the namespace servers.
+async fn admit(invitation: &Invitation, address: IpAddr, present: &Present) -> Result<Vec<SocketAddr>> {
+    let admin = invitation.connect().await?;
+    let asked = Timestamp::now();
+    match admin.cluster(ClusterRequest::Clock(Added(None))).await? {
+        ClusterReply::Clock(Added(reading)) => checks::clock(reading.offset_ms(asked, Timestamp::now()))?,
+        other => bail!("unexpected reply from the namespace: {other:?}"),
+    }
+    if present.cluster.is_none() {
+        let status = admin.status().await?;
+        let is_elsewhere = |brick: &&BrickInfo| brick.endpoint.address().is_none_or(|there| there.ip() != address);
+        let servers = status.map.bricks.values().filter(is_elsewhere).map(|brick| brick.host.clone());
+        let clients = status.sessions.iter().filter(|session| session.is_alive).map(|session| session.host.clone());
+        checks::name_is_free(&checks::host_name()?, &servers.chain(clients).collect::<Vec<_>>())?;
+    }
+    admin.voters().await
 }
 
 /// That of an earlier run, or else that of `--mount`.

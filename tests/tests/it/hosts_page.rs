@@ -98,39 +98,3 @@ fn the_admin_page_is_true() -> Result<()> {
     }
     Ok(())
 }
-
-/// Three machines, from nothing to a job and a service.
-#[test]
-fn the_failover_page_is_true() -> Result<()> {
-    let (workshop, mut world, mut machines) = (Workshop::new()?, World::new()?, BTreeMap::new());
-    for name in ["node1", "node2", "node3"] {
-        let mut machine = Machine::new(name, &world.host()?, &workshop.dir(name)?)?;
-        machine.shell("mkdir /srv/brickyard/disk1")?;
-        machine.install_nginx()?;
-        machines.insert(name.to_owned(), machine);
-    }
-    let mut transcript = String::new();
-    for step in steps("admin/failover.md")? {
-        match step {
-            Step::Run(name, line) => {
-                transcript += &machines.get_mut(&name).context("no such machine")?.shell(&line)?;
-                transcript.push('\n');
-            }
-            Step::Save(name, path, text) => std::fs::write(machines[&name].path(&path), text)?,
-            Step::Copy(file, to) => {
-                for name in to {
-                    std::fs::copy(machines["node1"].file(&file)?, machines[&name].file(&file)?)?;
-                }
-            }
-            other => bail!("not expected on this page: {other:?}"),
-        }
-    }
-    for promised in ["standby", "the job ran on node", "web: up on node", "served by node"] {
-        ensure!(transcript.contains(promised), "{promised:?} is not in:\n{transcript}");
-    }
-    for line in ["systemctl stop brickyard-agent", "systemctl stop brickyard-master", "umount /mnt/brickyard"]
-    {
-        machines.values_mut().try_for_each(|machine| machine.shell(line).map(drop))?;
-    }
-    machines.values_mut().try_for_each(Machine::stop)
-}

@@ -67,6 +67,7 @@ mod hosts_replay;
 mod hosts_resync;
 mod hosts_rollback;
 mod hosts_services;
+mod hosts_setup;
 mod hosts_shared;
 mod hosts_small_files;
 mod hosts_snapshot_databases;

@@ -1,0 +1,202 @@
+//! `brickyard setup` and `brickyard join`, on hosts that have nothing but the package.
+
+use std::os::unix::process::ExitStatusExt;
+use std::time::Instant;
+
+use anyhow::{Context, Result, bail, ensure};
+use brickyard_tests::figure;
+use brickyard_tests::fresh::Fresh;
+use brickyard_tests::page::{Step, steps};
+use serde_json::{Value, json};
+
+const DISK: &str = "--disk /dev/sdb --format";
+const HEALTH: &str = "brickyard status --json | grep '\"health\"'";
+
+fn token_in(output: &str) -> Option<String> {
+    output.split_whitespace().find(|word| word.starts_with("byh1-")).map(str::to_owned)
+}
+
+fn has(text: &str, part: &str) -> Result<()> {
+    ensure!(text.contains(part), "{part:?} is not in:\n{text}");
+    Ok(())
+}
+
+#[test]
+fn the_first_page_gives_a_cluster_that_survives_its_first_host() -> Result<()> {
+    let mut hosts = Fresh::new(3)?;
+    hosts.sh("server1", "ssh-keygen -q -t ed25519 -N '' -f ann")?;
+    let start = Instant::now();
+    let mut token = String::new();
+    let mut transcript = String::new();
+    for step in steps("getting-started.md")? {
+        match step {
+            Step::Run(name, line) => {
+                let done = hosts.run(&name, &line.replace("TOKEN", &token))?.success()?;
+                eprintln!("{name}# {line}\n{}", done.text());
+                ensure!(done.stderr.is_empty(), "{line}: {}", done.error_text());
+                transcript += &done.text();
+                if let Some(printed) = token_in(&done.text()) {
+                    token = printed;
+                    hosts.sh(&name, "cd /mnt/brickyard; seq 2000000 >early; echo small >inline; sync early inline")?;
+                }
+                if line.contains("qsub") {
+                    figure::timed("from setup to the end of the first job", start.elapsed())?;
+                }
+            }
+            Step::Output(text) => text.lines().try_for_each(|line| has(&transcript, &line.replace("TOKEN", &token)))?,
+            Step::Healthy => hosts.until("server1", HEALTH, "\"healthy\"")?,
+            other => bail!("not expected on this page: {other:?}"),
+        }
+    }
+    has(&hosts.sh("server3", "brickyard node exec all -- id -un ann")?, "==> server1,server2,server3\nann")?;
+    ensure!(hosts.sh("server2", "qconf -sql")? == "all.q");
+    let job_on = |name: &str| format!("su - ann -c 'qsub -sync y -b y -q all.q@{name} -o {name}.out hostname >&2; cat {name}.out'");
+    ensure!(hosts.sh("server2", &job_on("server1"))? == "server1");
+    hosts.sh("server1", "cd /mnt/brickyard; seq 3000000 >late; sync late")?;
+
+    hosts.crash("server1")?;
+    for name in ["server2", "server3"] {
+        hosts.sh(name, "cd /mnt/brickyard; seq 2000000 | cmp - early; seq 3000000 | cmp - late; grep small inline")?;
+        hosts.sh(name, "cd /mnt/brickyard; seq 1000000 >$HOSTNAME; sync $HOSTNAME")?;
+        ensure!(hosts.sh(name, &job_on(name))? == name);
+        hosts.until(name, HEALTH, "\"degraded\"")?;
+        hosts.until(name, "curl -fsS --noproxy '*' http://127.0.0.1:7080/storage", "degraded")?;
+    }
+    // The first host's line names only itself, and that of the second names the first two.
+    hosts.sh("server2", "systemctl stop brickyard-{agent,node,master,dashboard} /mnt/brickyard; mount -a; ls /mnt/brickyard/early")?;
+    Ok(())
+}
+
+/// Stands in for each program of a step. It kills its caller before the step, then during it, and then after it.
+const KILLER: &str = r#"
+mkdir killers; touch tries self
+cat >killer <<'END'
+#!/bin/bash
+PATH=${PATH#*:}; name=${0##*/}; [ $name != self ] || name=brickyard
+case "$*" in is-*|-V|*/proc/*) exec $name "$@";; esac
+echo "$name $*" >>/srv/tries
+case $(grep -cxF -- "$name $*" /srv/tries)-$name in
+  1-*) ;;
+  2-brickyard)
+    $name "$@" &
+    if [ $1 = init ]; then until [ -e /srv/brickyard/namespace/ca.pem ]; do :; done; else sleep 0.03; fi
+    kill -9 $!; wait;;
+  [23]-*) $name "$@";;
+  *) exec $name "$@";;
+esac
+kill -9 $PPID
+END
+chmod +x killer
+for name in systemctl mkfs.ext4 mkdir mount rm; do ln -s ../killer killers/$name; done
+"#;
+
+/// Repeats a command until it is no longer killed, and returns its output.
+fn despite_kills(hosts: &mut Fresh, name: &str, args: &str) -> Result<String> {
+    let plan = hosts.sh(name, &format!("brickyard {args} --dry-run"))?;
+    ensure!(token_in(&plan).is_none(), "{plan}");
+    hosts.sh(name, "test ! -e /etc/brickyard -a ! -s /etc/fstab -a ! -e /srv/brickyard/namespace; cmp -n 64M /dev/sdb /dev/zero")?;
+    hosts.sh(name, KILLER)?;
+    // The program starts itself by its own path, so the killer covers that path once the program is open.
+    let script = format!(
+        "umount -q self || true; umount -q self || true
+         mount --bind /usr/local/bin/brickyard self; exec 3<self; mount --bind killer self
+         PATH=/srv/killers:$PATH exec -a brickyard /proc/self/fd/3 {args}"
+    );
+    for _ in 0..100 {
+        let done = hosts.run(name, &script)?;
+        if done.status.signal() == Some(9) {
+            continue;
+        }
+        let output = done.success()?.text();
+        let tries = hosts.sh(name, "cat tries")?;
+        // The list of servers and the UUID may differ, and a function stands for the first mount.
+        let commands = plan.lines().filter(|line| !line.starts_with(['(', 'p']) && !line.contains("&&"));
+        for command in commands {
+            has(&tries, command.split(" -U ").next().unwrap_or_default())?;
+        }
+        return Ok(output);
+    }
+    bail!("`brickyard {args}` never ends")
+}
+
+/// What the commands have made on the first two hosts, without random IDs.
+fn result(hosts: &mut Fresh) -> Result<Value> {
+    hosts.until("server1", HEALTH, "\"healthy\"")?;
+    let mut all = Vec::new();
+    for name in ["server1", "server2"] {
+        let made = hosts.sh(
+            name,
+            "sed 's/^UUID=[^ ]*//' /etc/fstab; grep server /etc/hosts; findmnt -rno TARGET | grep -E 'disk|^/mnt/' | sort
+             stat -c '%a %n' /etc/brickyard/* /srv/brickyard/*/{,node/}*.cred | grep -v '.new.'
+             brickyard node export | cut -d, -f1,3-; qconf -sql; brickyard master status | grep -cE 'active|standby'",
+        )?;
+        let status: Value = serde_json::from_str(&hosts.sh(name, "brickyard status --json")?)?;
+        let bricks = status["bricks"].as_array().context("no bricks")?.iter();
+        let bricks: Vec<_> = bricks.map(|brick| json!([brick["id"], brick["host"], brick["endpoint"]])).collect();
+        let units: Vec<_> = hosts.machine(name)?.services().keys().collect();
+        all.push(json!({ "made": made.lines().collect::<Vec<_>>(), "bricks": bricks, "units": units }));
+    }
+    Ok(all.into())
+}
+
+#[test]
+fn setup_and_join_are_killed_at_each_step_and_give_the_same_result() -> Result<()> {
+    let mut calm = Fresh::new(2)?;
+    let first = calm.sh("server1", &format!("brickyard setup {DISK}"))?;
+    let token = token_in(&first).context("no token")?;
+    let second = calm.sh("server2", &format!("brickyard join {token} {DISK}"))?;
+    let expected = result(&mut calm)?;
+    eprintln!("{expected:#}");
+    calm.sh("server1", &format!("brickyard setup {DISK}; brickyard setup"))?;
+    ensure!(calm.sh("server2", &format!("brickyard join {token} {DISK}"))? == second);
+    ensure!(calm.sh("server2", "brickyard join --dry-run")? == "systemctl daemon-reload");
+    ensure!(result(&mut calm)? == expected, "a second run has changed something");
+    drop(calm);
+
+    let mut hosts = Fresh::new(2)?;
+    let output = despite_kills(&mut hosts, "server1", &format!("setup {DISK}"))?;
+    let own_token = token_in(&output).context("no token")?;
+    ensure!(output.replace(&own_token, &token) == first, "{output}");
+    let only_use = hosts.sh("server1", "brickyard token host --uses 1")?;
+    let output = despite_kills(&mut hosts, "server2", &format!("join {only_use} {DISK}"))?;
+    ensure!(output == second, "{output}");
+    let found = result(&mut hosts)?;
+    ensure!(found == expected, "{found:#}");
+
+    has(&hosts.refusal("server2", &format!("brickyard join {token}"))?, "belongs to the cluster")?;
+    has(&hosts.refusal("server2", "brickyard setup")?, "has joined the cluster")?;
+    has(&hosts.refusal("server2", "brickyard join --mount /mnt/other")?, "leave out --mount")?;
+    has(&hosts.refusal("server1", "brickyard setup --address 10.77.0.9")?, "leave out --address")
+}
+
+/// The first host has no disk at first, and the cluster is mounted elsewhere.
+#[test]
+fn hosts_and_disks_are_added_later_but_not_with_a_used_or_expired_token() -> Result<()> {
+    let mut hosts = Fresh::new(3)?;
+    let mount = "--mount /mnt/data";
+    has(&hosts.sh("server1", "brickyard setup")?, "run `brickyard setup` here again")?;
+    let expired = hosts.sh("server1", "brickyard token host --ttl 1s; sleep 2")?;
+    let used = hosts.sh("server1", "brickyard token host --uses 1")?;
+    hosts.sh("server2", &format!("echo {used} >token; brickyard join --token-file token {DISK} {mount}"))?;
+    has(&hosts.sh("server1", &format!("brickyard setup {mount}"))?, "filesystem:")?;
+    for (token, reason) in [(&used, "used"), (&expired, "expired")] {
+        for options in ["", DISK] {
+            has(&hosts.refusal("server3", &format!("brickyard join {token} {options}"))?, reason)?;
+        }
+    }
+    hosts.sh("server3", "test ! -s /etc/fstab -a -z \"$(find /etc/brickyard /srv/brickyard -type f)\"; cmp -n 64M /dev/sdb /dev/zero")?;
+
+    let token = hosts.sh("server2", "brickyard token host --no-admin")?;
+    let join = format!("brickyard join {token} {mount}");
+    has(&hosts.refusal("server3", &format!("hostname server2; {join}"))?, "already has a host server2")?;
+    hosts.sh("server3", &format!("hostname server3; {join}"))?;
+    let job = "cd /mnt/data; qsub -sync y -cwd -b y -q all.q@server3 -o out hostname >&2; cat out";
+    ensure!(hosts.sh("server1", job)? == "server3");
+    has(&hosts.refusal("server3", &format!("brickyard join {DISK}"))?, "give a token")?;
+    has(&hosts.sh("server3", &format!("{join} {DISK}"))?, "brickyard pool set default --copies 2")?;
+    hosts.sh("server3", "test ! -e /srv/brickyard/namespace")?;
+
+    has(&hosts.sh("server2", "mkdir brickyard/more; brickyard join --disk brickyard/more")?, "10.77.0.2:7101")?;
+    has(&hosts.sh("server1", &format!("brickyard setup {DISK}"))?, "2 copies of the data on 3 hosts")?;
+    hosts.until("server1", HEALTH, "\"healthy\"")
+}
