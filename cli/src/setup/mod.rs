@@ -1,3 +1,13 @@
-//! `brickyard setup`, `join` and `leave`.
+//! `brickyard setup`, `join` and `leave`. Each makes a list of other commands, and runs those that are not done.
 
+mod checks;
+mod disk;
+mod fstab;
+pub mod host;
 pub mod invitation;
+mod plan;
+mod present;
+mod roles;
+mod step;
+mod summary;
+mod units;
