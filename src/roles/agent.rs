@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use anyhow::Result;
-use cli::process::notify;
+use cli::process::{kernel, notify};
 use cli::process::signals::stop_on_signal;
 use cli::roles::scheduler::{AgentOptions, SupervisorOptions, VmSupervisorOptions};
 use cli::term::logging::{LogFormat, LogOptions};
@@ -16,8 +16,9 @@ use super::exporter;
 /// Runs the agent until SIGTERM or SIGINT. Its jobs and VMs go on, and its services stop.
 ///
 /// # Errors
-/// The directories cannot be used.
+/// The kernel is too old, or the directories cannot be used.
 pub fn run(options: AgentOptions, log: &LogOptions) -> Result<ExitCode> {
+    kernel::check()?;
     options.parent.tie(Signal::KILL)?;
     let stop = stop_on_signal()?;
     let mut config = control::AgentConfig::new(&options.root, &options.spool);

@@ -113,6 +113,9 @@ fn run(options: MountArgs, args: Vec<String>) -> Result<ExitCode> {
         };
         enter().with_context(|| format!("cannot enter the mount namespace {}", path.display()))?;
     }
+    if !options.remount {
+        cli::process::kernel::check_release()?;
+    }
     if options.bind_root && !rustix::process::geteuid().is_root() {
         bail!("only root can mount with bindroot: leave the option out");
     }

@@ -43,6 +43,7 @@ pub fn run(mut options: UpOptions, log: &LogOptions) -> Result<ExitCode> {
     options.data = absolute(&options.data)?;
     options.mount = absolute(&options.mount)?;
     preflight::check_apart(&options.data, &options.mount)?;
+    cli::process::kernel::check_release()?;
     fs_client::Mount::check(&options.mount, &fs_client::MountConfig::default())?;
     up_dir::ensure_unlocked(&options.data)?;
     if options.shared && options.transport == TransportKind::Quic {

@@ -43,6 +43,7 @@ fn heartbeat_timeout(text: &str) -> Result<Duration, String> {
 /// # Errors
 /// See [`exclusive::run`].
 pub fn run(Command::Run { lock, timeout, stop_timeout, command }: Command) -> Result<ExitCode> {
+    crate::process::kernel::check()?;
     Ok(exclusive::run(&exclusive::Config { lock, command, timeout, stop_timeout }, &stop_on_signal()?)?
         .into())
 }
