@@ -18,7 +18,7 @@ use crate::roles::{Launch, brick, namespace, scheduler, up};
 use crate::term::errors;
 use crate::term::logging::{self, LogOptions};
 use crate::user::{clone, ha, quota, snapshot, trash, volume, watch};
-use crate::{install, monitor, node_admin, upgrade, vms};
+use crate::{install, monitor, node_admin, setup, upgrade, vms};
 
 /// The text of `--version`. The number is the newest protocol version that the program speaks.
 static VERSION: LazyLock<String> =
@@ -45,6 +45,16 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Create a cluster, with this host as its first server
+    ///
+    /// It checks the host, starts the servers, mounts the filesystem, and prints the token for `brickyard join`. Run it
+    /// again after an interruption, or to add a disk.
+    Setup(setup::host::Options),
+    /// Add this host to a cluster
+    ///
+    /// The host mounts the filesystem and runs jobs. With --disk it stores data too, and the second and third such host
+    /// also become namespace servers and masters. Run it again after an interruption, or to add a disk.
+    Join(setup::host::JoinOptions),
     /// Run a whole cluster on this machine, in the foreground, and mount it
     ///
     /// The first run creates the cluster in DIR, and later runs reopen it. It prints "ready: MNT" on standard output
@@ -237,6 +247,8 @@ pub fn run(args: Vec<OsString>, launch: fn(Launch, &LogOptions) -> Result<ExitCo
         launch(command, log)
     };
     match cli.command {
+        Command::Setup(options) => setup::host::setup(&options),
+        Command::Join(options) => setup::host::join(&options),
         Command::Up(options) => start(Launch::Up(options), &cli.log),
         Command::Init(options) => start(Launch::Init(options), &quieter(cli.log)),
         Command::Token(options) => token::run(&options),

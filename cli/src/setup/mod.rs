@@ -3,7 +3,7 @@
 mod checks;
 mod disk;
 mod fstab;
-pub mod host;
+pub(crate) mod host;
 pub mod invitation;
 mod plan;
 mod present;

@@ -202,7 +202,7 @@ impl Plan {
         let mount = shell_line(["mount", "-t", "brickyard", &format!("{}:/", self.server_list()), &self.mount, "-o", &options]);
         let servers = self.servers.clone();
         let obtain = move || {
-            let token = files::text_file::read(Path::new(TOKEN_FILE))?.parse()?;
+            let token: joining::JoinToken = files::text_file::read(Path::new(TOKEN_FILE))?.parse()?;
             let request = joining::JoinRequest { role: Role::Client, host: &files::names::hostname(), replaces: None };
             let obtained = joining::obtain(Path::new(CLIENT_CREDENTIAL), &servers, &token, request, joining::RETRY_LIMIT);
             connection::runtime()?.block_on(obtained).map(drop)
