@@ -3,8 +3,8 @@
 use std::process::ExitCode;
 
 use anyhow::Result;
-use cli::process::{kernel, notify};
 use cli::process::signals::stop_on_signal;
+use cli::process::{kernel, notify};
 use cli::roles::scheduler::{AgentOptions, SupervisorOptions, VmSupervisorOptions};
 use cli::term::logging::{LogFormat, LogOptions};
 use rustix::process::Signal;

@@ -15,8 +15,8 @@ use cli::connect::address::{addresses, ensure_local, reachable};
 use cli::connect::connection::Admin;
 use cli::connect::joining;
 use cli::dirs::namespace_dir::{
-    IDENTITY, Identity, KIND, STATE, UNFINISHED, admin_credential, config, ensure_database, holds_server, new_server_id,
-    open_error, with_servers,
+    IDENTITY, Identity, KIND, STATE, UNFINISHED, admin_credential, config, ensure_database, holds_server,
+    new_server_id, open_error, with_servers,
 };
 use cli::process::lifecycle::{self, EXIT_REMOVED, StopSignals};
 use cli::roles::MetricsOptions;

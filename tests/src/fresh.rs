@@ -59,7 +59,8 @@ impl Fresh {
         for name in (1..=count).map(|number| format!("server{number}")) {
             let dir = workshop.dir(&name)?;
             std::fs::File::create(dir.join("sdb"))?.set_len(2 << 30)?;
-            let device = Device(Run::new("losetup").args(["--find", "--show"]).arg(dir.join("sdb")).ok()?.text());
+            let device =
+                Device(Run::new("losetup").args(["--find", "--show"]).arg(dir.join("sdb")).ok()?.text());
             let mut machine = Machine::new(&name, &world.host()?, &dir)?;
             machine.shell(&format!("DISK={}{PREPARE}{OWN_DEVICES}", device.0))?;
             devices.push(device);

@@ -203,7 +203,8 @@ impl Machine {
         ensure!(text.lines().any(|line| line == "Type=notify"), "{} is not Type=notify", path.display());
         let drop_in = self.path(&format!("/etc/systemd/system/{unit}.service.d/setup.conf"));
         let text = if drop_in.exists() { std::fs::read_to_string(drop_in)? } else { text };
-        let line = text.lines().rev().find_map(|line| line.strip_prefix("ExecStart=")).context("no ExecStart")?;
+        let line =
+            text.lines().rev().find_map(|line| line.strip_prefix("ExecStart=")).context("no ExecStart")?;
         let line = line.replace("%i", instance);
         let mut words = line.split_whitespace();
         let program = PathBuf::from(words.next().context("an empty ExecStart")?);

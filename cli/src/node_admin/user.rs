@@ -96,7 +96,9 @@ fn await_daemon(site: &Site, account: &Account) -> Result<()> {
     let name = &account.name;
     if presence::is_running(site, &own_host())? {
         if !account.await_on_this_host(ACCOUNT_WAIT_LIMIT)? {
-            eprintln!("brickyard: warning: {name} has no account here yet; see `journalctl -u brickyard-node`");
+            eprintln!(
+                "brickyard: warning: {name} has no account here yet; see `journalctl -u brickyard-node`"
+            );
         }
         return Ok(());
     }

@@ -61,7 +61,10 @@ pub fn host_name() -> Result<String> {
 fn own_name(name: &str) -> Result<String> {
     let remedy = "set another with `hostnamectl set-hostname NAME`";
     names::check_host_name(name).map_err(|error| anyhow!("{error}: {remedy}"))?;
-    ensure!(names::short_name(name) != "localhost", "the host name {name} names no host in a cluster: {remedy}");
+    ensure!(
+        names::short_name(name) != "localhost",
+        "the host name {name} names no host in a cluster: {remedy}"
+    );
     Ok(name.to_owned())
 }
 
@@ -77,7 +80,10 @@ pub fn name_is_free(name: &str, members: &[String]) -> Result<()> {
 pub fn address(given: Option<IpAddr>, servers: &[SocketAddr]) -> Result<IpAddr> {
     let own = nodes::network::addresses()?;
     if let Some(given) = given {
-        ensure!(is_reachable(given), "other hosts cannot reach {given}: give --address an address of their network");
+        ensure!(
+            is_reachable(given),
+            "other hosts cannot reach {given}: give --address an address of their network"
+        );
         let is_own = match given {
             IpAddr::V4(given) => own.iter().any(|(_, net)| net.addr() == given),
             IpAddr::V6(_) => UdpSocket::bind((given, 0)).is_ok(),

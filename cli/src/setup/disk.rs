@@ -62,7 +62,11 @@ impl Disk {
         self.device.as_ref().map_or(Ok(()), Device::remove_claim)?;
         step::output([Path::new("mount"), &self.dir])?;
         // With `nofail`, `mount` also succeeds if it finds no device.
-        ensure!(self.is_mounted(), "{} is not mounted there: look at its line in /etc/fstab", self.source.display());
+        ensure!(
+            self.is_mounted(),
+            "{} is not mounted there: look at its line in /etc/fstab",
+            self.source.display()
+        );
         Ok(())
     }
 }
@@ -89,9 +93,11 @@ struct Host {
 impl Host {
     fn inspect(&self, wanted: &Wanted<'_>, problems: &mut Problems) -> Vec<Disk> {
         let mut disks: Vec<Disk> = Vec::new();
-        let sources: Vec<PathBuf> = wanted.paths.iter().filter_map(|path| problems.note(real_path(path))).collect();
+        let sources: Vec<PathBuf> =
+            wanted.paths.iter().filter_map(|path| problems.note(real_path(path))).collect();
         for source in &sources {
-            let taken: Vec<&Path> = sources.iter().chain(disks.iter().map(|disk| &disk.dir)).map(|dir| &**dir).collect();
+            let taken: Vec<&Path> =
+                sources.iter().chain(disks.iter().map(|disk| &disk.dir)).map(|dir| &**dir).collect();
             let disk = self.disk(source, wanted, &taken).and_then(|disk| distinct(disk, &disks));
             disks.extend(problems.note(disk.with_context(|| format!("--disk {}", source.display()))));
         }
@@ -108,7 +114,10 @@ impl Host {
         } else {
             let is_apart = !are_nested(source, &real_path(wanted.mount)?)
                 && !are_nested(source, &self.root.join("namespace"));
-            ensure!(is_apart, "it overlaps the mount point or the namespace's directory: give another directory");
+            ensure!(
+                is_apart,
+                "it overlaps the mount point or the namespace's directory: give another directory"
+            );
             check_content(source, wanted.cluster)?;
             if !self.is_served_in_place(source) {
                 ensure!(source.exists(), "it does not exist: give a block device, or create the directory");

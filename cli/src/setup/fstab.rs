@@ -77,7 +77,8 @@ impl Line {
 impl fmt::Display for Line {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         for field in [&self.source, &*self.target.to_string_lossy(), &self.kind, &self.options] {
-            let field = ESCAPES.iter().fold(field.to_owned(), |field, [plain, code]| field.replace(plain, code));
+            let field =
+                ESCAPES.iter().fold(field.to_owned(), |field, [plain, code]| field.replace(plain, code));
             write!(out, "{field} ")?;
         }
         out.write_str(if self.kind == "ext4" { "0 2" } else { "0 0" })
@@ -153,7 +154,8 @@ fn replace(file: &Path, bytes: &[u8]) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    const OTHERS: &[u8] = b"# caf\xe9\r\n\n  UUID=1\t/   ext4 defaults 0 1\n#a /mnt/b c x-brickyard\nx:/ /home/ nfs";
+    const OTHERS: &[u8] =
+        b"# caf\xe9\r\n\n  UUID=1\t/   ext4 defaults 0 1\n#a /mnt/b c x-brickyard\nx:/ /home/ nfs";
 
     fn line(server: &str, target: &str) -> Line {
         let after = ["brickyard-brick@disk1".to_owned()];
@@ -173,7 +175,10 @@ mod tests {
         for line in [&first, &second, &first, &updated] {
             edit(&file, &line.target, Some(line)).unwrap();
         }
-        assert_eq!(fs::read(&file).unwrap(), [OTHERS, format!("\n{updated}\n{second}\n").as_bytes()].concat());
+        assert_eq!(
+            fs::read(&file).unwrap(),
+            [OTHERS, format!("\n{updated}\n{second}\n").as_bytes()].concat()
+        );
 
         let taken = line("10.0.0.1:7000", "/home");
         let error = edit(&file, &taken.target, Some(&taken)).unwrap_err();
@@ -194,7 +199,8 @@ mod tests {
             let line = line("[fd00::1]:7000", target);
             edit(&file, &line.target, Some(&line)).unwrap();
             assert_eq!(Line::parse(&fs::read(&file).unwrap()).as_ref(), Some(&line));
-            let table = crate::setup::step::output(["findmnt", "--json", "-F", file.to_str().unwrap()]).unwrap();
+            let table =
+                crate::setup::step::output(["findmnt", "--json", "-F", file.to_str().unwrap()]).unwrap();
             let table: serde_json::Value = serde_json::from_str(&table).unwrap();
             assert_eq!(table["filesystems"][0]["target"], target);
             edit(&file, &line.target, None).unwrap();

@@ -86,7 +86,8 @@ pub fn setup(options: &Options) -> Result<ExitCode> {
 /// A check or a step fails, or the token is rejected. The command can be repeated.
 pub fn join(options: &JoinOptions) -> Result<ExitCode> {
     let from_file = options.token_file.as_deref().map(files::text_file::read).transpose()?;
-    let invitation: Option<Invitation> = options.token.as_ref().or(from_file.as_ref()).map(|text| text.parse()).transpose()?;
+    let invitation: Option<Invitation> =
+        options.token.as_ref().or(from_file.as_ref()).map(|text| text.parse()).transpose()?;
     let _lock = lock()?;
     let present = Present::read()?;
     match (present.cluster, invitation.as_ref().map(|invitation| invitation.token.cluster)) {

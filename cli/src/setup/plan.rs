@@ -97,17 +97,24 @@ impl Plan {
             steps.extend(self.namespace_steps(listen));
         }
         if matches!(self.token, TokenSource::Own) {
-            steps.push(Step::call(format!("(umask 077; brickyard token host --uses 1 --no-admin >{TOKEN_FILE})"), || {
-                let invitation = Invitation::create(Path::new(ADMIN_CREDENTIAL), 1, TOKEN_LIFETIME, false)?;
-                dirs::publish(Path::new(TOKEN_FILE), format!("{invitation}\n").as_bytes())
-            }));
+            steps.push(Step::call(
+                format!("(umask 077; brickyard token host --uses 1 --no-admin >{TOKEN_FILE})"),
+                || {
+                    let invitation =
+                        Invitation::create(Path::new(ADMIN_CREDENTIAL), 1, TOKEN_LIFETIME, false)?;
+                    dirs::publish(Path::new(TOKEN_FILE), format!("{invitation}\n").as_bytes())
+                },
+            ));
         }
         steps.extend(self.bricks.iter().flat_map(|brick| self.brick_steps(brick)));
         // A later run keeps the number of copies that the administrator has chosen.
         let has_peers = !self.is_first || self.present.namespace.is_some();
         if self.namespace.is_some() && has_peers && self.is_unfinished() {
-            let is_done = || Ok(Path::new(ADMIN_CREDENTIAL).exists() && !Storage::read(ADMIN_CREDENTIAL)?.lacks_copy());
-            steps.push(Step::command(["brickyard", "pool", "set", "default", "--copies", "2"]).unless(is_done));
+            let is_done =
+                || Ok(Path::new(ADMIN_CREDENTIAL).exists() && !Storage::read(ADMIN_CREDENTIAL)?.lacks_copy());
+            steps.push(
+                Step::command(["brickyard", "pool", "set", "default", "--copies", "2"]).unless(is_done),
+            );
         }
         steps
     }
@@ -122,11 +129,15 @@ impl Plan {
         let place = ["--dir", NAMESPACE_DIR, "--listen", &own];
         let create = match self.is_first {
             true => [&["brickyard", "init"][..], &place, &["--replicas", "1"]].concat(),
-            false => [&["brickyard", "namespace", "add"][..], &place, &["--join", &servers, "--token-file", TOKEN_FILE]].concat(),
+            false => [
+                &["brickyard", "namespace", "add"][..],
+                &place,
+                &["--join", &servers, "--token-file", TOKEN_FILE],
+            ]
+            .concat(),
         };
-        let mut steps = vec![
-            Step::command(create).unless(|| Ok(namespace_dir::holds_server(Path::new(NAMESPACE_DIR)))),
-        ];
+        let mut steps =
+            vec![Step::command(create).unless(|| Ok(namespace_dir::holds_server(Path::new(NAMESPACE_DIR))))];
         if !self.is_first {
             let new_admin = ["brickyard", "credential", "new-admin", ADMIN_CREDENTIAL];
             steps.push(Step::command(new_admin).unless(exists(ADMIN_CREDENTIAL)));
@@ -150,26 +161,47 @@ impl Plan {
             let tested = disk.clone();
             steps.push(add_to_fstab(line));
             steps.push(Step::command(["systemctl", "daemon-reload"]));
-            steps.push(Step::call(shell_line(["mount", &dir]), move || mounted.mount()).unless(move || Ok(tested.is_mounted())));
+            steps.push(
+                Step::call(shell_line(["mount", &dir]), move || mounted.mount())
+                    .unless(move || Ok(tested.is_mounted())),
+            );
         }
-        let add = ["brickyard", "brick", "add", "--dir", &dir, "--listen", &listen.to_string(), "--join", &self.server_list(), "--token-file", TOKEN_FILE];
+        let add = [
+            "brickyard",
+            "brick",
+            "add",
+            "--dir",
+            &dir,
+            "--listen",
+            &listen.to_string(),
+            "--join",
+            &self.server_list(),
+            "--token-file",
+            TOKEN_FILE,
+        ];
         let tested = disk.dir.clone();
         steps.push(Step::command(add).unless(move || Ok(brick_server::identify(&tested).is_ok())));
-        steps.push(units::enable(&units::brick(&disk.name)).says(format!("brick server:     {listen}, in {dir}")));
+        steps.push(
+            units::enable(&units::brick(&disk.name)).says(format!("brick server:     {listen}, in {dir}")),
+        );
         steps
     }
 
     /// The steps that need a cluster with a brick: the mount, and the daemons that work through it.
     pub fn mount_steps(&self) -> Result<Vec<Step>> {
         let mount = PathBuf::from(&self.mount);
-        let mut steps = vec![make_dir(&mount), self.get_client_credential(), add_to_fstab(&self.fstab_line())];
-        let daemons = if self.namespace.is_some() { &[NODE, AGENT, MASTER, DASHBOARD][..] } else { &[NODE, AGENT] };
+        let mut steps =
+            vec![make_dir(&mount), self.get_client_credential(), add_to_fstab(&self.fstab_line())];
+        let daemons =
+            if self.namespace.is_some() { &[NODE, AGENT, MASTER, DASHBOARD][..] } else { &[NODE, AGENT] };
         for daemon in daemons.iter().filter(|_| self.mount != DEFAULT_MOUNT) {
             steps.push(daemon.use_mount(&self.mount)?);
         }
         steps.push(Step::command(["systemctl", "daemon-reload"]));
         // systemd mounts it, so that the mount's process does not end with the administrator's session.
-        let is_mounted = move || Ok(files::mounts::read()?.iter().any(|found| found.is_brickyard() && found.path == mount));
+        let is_mounted = move || {
+            Ok(files::mounts::read()?.iter().any(|found| found.is_brickyard() && found.path == mount))
+        };
         let start = Step::command(["systemctl", "start", &self.mount]).unless(is_mounted);
         steps.push(start.says(format!("filesystem:       {}", self.mount)));
         if self.namespace.is_some() {
@@ -184,7 +216,10 @@ impl Plan {
         steps.push(units::enable(AGENT.unit).says(format!("scheduler:        {roles}")));
         if self.namespace.is_some() {
             let tunnel = format!("ssh -L 7080:{} {}", crate::monitor::serve::ADDRESS, self.address);
-            let line = format!("dashboard:        http://{}/ (from your desk: {tunnel})", crate::monitor::serve::ADDRESS);
+            let line = format!(
+                "dashboard:        http://{}/ (from your desk: {tunnel})",
+                crate::monitor::serve::ADDRESS
+            );
             steps.push(units::enable(DASHBOARD.unit).says(line));
         }
         Ok(steps)
@@ -199,12 +234,27 @@ impl Plan {
     /// Gets the credential as a first mount would, so that fstab names no token.
     fn get_client_credential(&self) -> Step {
         let options = format!("cred={CLIENT_CREDENTIAL},tokenfile={TOKEN_FILE}");
-        let mount = shell_line(["mount", "-t", "brickyard", &format!("{}:/", self.server_list()), &self.mount, "-o", &options]);
+        let mount = shell_line([
+            "mount",
+            "-t",
+            "brickyard",
+            &format!("{}:/", self.server_list()),
+            &self.mount,
+            "-o",
+            &options,
+        ]);
         let servers = self.servers.clone();
         let obtain = move || {
             let token: joining::JoinToken = files::text_file::read(Path::new(TOKEN_FILE))?.parse()?;
-            let request = joining::JoinRequest { role: Role::Client, host: &files::names::hostname(), replaces: None };
-            let obtained = joining::obtain(Path::new(CLIENT_CREDENTIAL), &servers, &token, request, joining::RETRY_LIMIT);
+            let request =
+                joining::JoinRequest { role: Role::Client, host: &files::names::hostname(), replaces: None };
+            let obtained = joining::obtain(
+                Path::new(CLIENT_CREDENTIAL),
+                &servers,
+                &token,
+                request,
+                joining::RETRY_LIMIT,
+            );
             connection::runtime()?.block_on(obtained).map(drop)
         };
         Step::call(format!("{mount} && umount {}", self.mount), obtain).unless(exists(CLIENT_CREDENTIAL))
@@ -245,10 +295,13 @@ impl Plan {
         };
         let root = format!("{}/.cluster", self.mount);
         let place = ["--mac", &mac, "--address", &address.to_string(), "--group", group, "--role", role];
-        let add = Step::command([&["brickyard", "node", "add", &name][..], &place, &["--keep-queues", "--root", &root]].concat());
+        let add = Step::command(
+            [&["brickyard", "node", "add", &name][..], &place, &["--keep-queues", "--root", &root]].concat(),
+        );
         Ok(add.unless(move || {
             let root = Path::new(&root);
-            let inventory = if root.exists() { Inventory::load(&Site::open(root)?)? } else { Inventory::default() };
+            let inventory =
+                if root.exists() { Inventory::load(&Site::open(root)?)? } else { Inventory::default() };
             Ok(inventory.find(&name).is_some_and(|node| node.mac == mac || node.address == address))
         }))
     }

@@ -56,7 +56,8 @@ impl Present {
             bricks.extend(brick.server()?.map(|server| Brick { name, listen: server.listen }));
             files.push(brick.credential_file());
         }
-        let credential = files.iter().find(|file| file.exists()).map(|file| Credential::load(file)).transpose()?;
+        let credential =
+            files.iter().find(|file| file.exists()).map(|file| Credential::load(file)).transpose()?;
         let endpoints = credential.iter().flat_map(Credential::namespaces);
         Ok(Present {
             cluster: credential.as_ref().map(|credential| credential.identity().cluster),
@@ -80,7 +81,8 @@ fn data_dirs() -> Result<Vec<PathBuf>> {
     if !Path::new(ROOT).exists() {
         return Ok(Vec::new());
     }
-    let list = || std::fs::read_dir(ROOT)?.map(|entry| Ok(entry?.path())).collect::<std::io::Result<Vec<_>>>();
+    let list =
+        || std::fs::read_dir(ROOT)?.map(|entry| Ok(entry?.path())).collect::<std::io::Result<Vec<_>>>();
     let mut dirs = list().with_context(|| format!("cannot read {ROOT}"))?;
     dirs.retain(|dir| dir.is_dir());
     dirs.sort();

@@ -35,13 +35,16 @@ pub struct Origin {
 /// Runs the checks. Unless this is a dry run, it then takes the host's use of the token, if a step needs that.
 pub fn choose(options: &Options, present: Present, Origin { is_first, invitation }: Origin) -> Result<Plan> {
     let mut servers = present.servers.clone();
-    servers.extend(invitation.iter().flat_map(|given| &given.servers).filter(|one| !present.servers.contains(one)));
+    servers.extend(
+        invitation.iter().flat_map(|given| &given.servers).filter(|one| !present.servers.contains(one)),
+    );
     let mut problems = Problems::default();
     checks::system(&mut problems);
     problems.note(checks::host_name());
     let mount = problems.note(mount_point(options, &present)).unwrap_or(units::DEFAULT_MOUNT.to_owned());
     let cluster = present.cluster.or(invitation.as_ref().map(|given| given.token.cluster));
-    let wanted = Wanted { paths: &options.disks, may_format: options.format, cluster, mount: Path::new(&mount) };
+    let wanted =
+        Wanted { paths: &options.disks, may_format: options.format, cluster, mount: Path::new(&mount) };
     let disks = disk::inspect(&wanted, &mut problems);
     // Without an address, the checks end with that problem.
     let found = problems.note(address(options, &present, &servers));
@@ -57,8 +60,10 @@ pub fn choose(options: &Options, present: Present, Origin { is_first, invitation
         (true, true) => TokenSource::Own,
         (true, false) => TokenSource::Given(invitation.context(NEEDS_TOKEN)?),
     };
-    let is_candidate = !bricks.is_empty() && matches!(&token, TokenSource::Given(given) if given.may_administer);
-    let has_role = |servers: &[SocketAddr]| is_namespace_server || (is_candidate && servers.len() < NAMESPACE_SERVERS);
+    let is_candidate =
+        !bricks.is_empty() && matches!(&token, TokenSource::Given(given) if given.may_administer);
+    let has_role =
+        |servers: &[SocketAddr]| is_namespace_server || (is_candidate && servers.len() < NAMESPACE_SERVERS);
     if found.is_some() {
         if has_role(&servers) {
             problems.note(checks::port(own, units::NAMESPACE));
@@ -92,9 +97,11 @@ async fn admit(invitation: &Invitation, address: IpAddr, present: &Present) -> R
     }
     if present.cluster.is_none() {
         let status = admin.status().await?;
-        let is_elsewhere = |brick: &&BrickInfo| brick.endpoint.address().is_none_or(|there| there.ip() != address);
+        let is_elsewhere =
+            |brick: &&BrickInfo| brick.endpoint.address().is_none_or(|there| there.ip() != address);
         let servers = status.map.bricks.values().filter(is_elsewhere).map(|brick| brick.host.clone());
-        let clients = status.sessions.iter().filter(|session| session.is_alive).map(|session| session.host.clone());
+        let clients =
+            status.sessions.iter().filter(|session| session.is_alive).map(|session| session.host.clone());
         checks::name_is_free(&checks::host_name()?, &servers.chain(clients).collect::<Vec<_>>())?;
     }
     admin.voters().await
@@ -103,7 +110,8 @@ async fn admit(invitation: &Invitation, address: IpAddr, present: &Present) -> R
 /// That of an earlier run, or else that of `--mount`.
 fn mount_point(options: &Options, present: &Present) -> Result<String> {
     let earlier = present.mount.as_ref().map(|line| line.target.as_path());
-    let dir = checks::real_path(options.mount.as_deref().or(earlier).unwrap_or(Path::new(units::DEFAULT_MOUNT)))?;
+    let dir =
+        checks::real_path(options.mount.as_deref().or(earlier).unwrap_or(Path::new(units::DEFAULT_MOUNT)))?;
     if let Some(earlier) = earlier {
         ensure!(earlier == dir, "this host mounts the cluster on {}: leave out --mount", earlier.display());
     }

@@ -23,9 +23,14 @@ impl Storage {
     /// Asks the cluster, with the credential in `file`.
     pub fn read(file: &str) -> Result<Storage> {
         let credential = connection::credential(Path::new(file))?;
-        let status = connection::runtime()?.block_on(async { Admin::new(&credential, None)?.status().await })?;
+        let status =
+            connection::runtime()?.block_on(async { Admin::new(&credential, None)?.status().await })?;
         let hosts: BTreeSet<_> = status.map.bricks.values().map(|brick| &brick.host).collect();
-        Ok(Storage { namespace_servers: status.servers.len(), hosts_with_bricks: hosts.len(), copies: status.map.replicas })
+        Ok(Storage {
+            namespace_servers: status.servers.len(),
+            hosts_with_bricks: hosts.len(),
+            copies: status.map.replicas,
+        })
     }
 
     /// Whether the data has one copy, and another host could hold a second.
@@ -52,7 +57,8 @@ pub fn print(is_first: bool) -> Result<()> {
         println!("It survives the loss of one host once `brickyard status` says healthy.");
     }
     if missing > 0 && is_first {
-        let invitation = Invitation::create(Path::new(ADMIN_CREDENTIAL), missing.try_into()?, TOKEN_LIFETIME, true)?;
+        let invitation =
+            Invitation::create(Path::new(ADMIN_CREDENTIAL), missing.try_into()?, TOKEN_LIFETIME, true)?;
         let servers = counted(missing, "more server", "more servers");
         println!("Next, run this on {servers} within an hour. Keep the token secret.");
         println!("  brickyard join {invitation} --disk DEVICE --format");

@@ -36,7 +36,8 @@ pub fn brick(name: &str) -> String {
 pub fn enable(unit: &str) -> Step {
     let name = unit.to_owned();
     let holds = move |question| step::output(["systemctl", question, "--quiet", &name]).is_ok();
-    Step::command(["systemctl", "enable", "--now", unit]).unless(move || Ok(holds("is-enabled") && holds("is-active")))
+    Step::command(["systemctl", "enable", "--now", unit])
+        .unless(move || Ok(holds("is-enabled") && holds("is-active")))
 }
 
 impl Daemon {

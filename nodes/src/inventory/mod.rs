@@ -378,7 +378,10 @@ pub(crate) mod tests {
         let (_dir, site) = site();
         let error = Inventory::load(&site).unwrap().select("all").unwrap_err();
         assert!(error.to_string().contains("brickyard node add"), "{error}");
-        let texts = || ["hosts", "queues"].map(|name| records::text(&site.root().join(format!("config/{name}.toml"))).unwrap());
+        let texts = || {
+            ["hosts", "queues"]
+                .map(|name| records::text(&site.root().join(format!("config/{name}.toml"))).unwrap())
+        };
         let before = texts();
         let mut change = Change::begin(&site).unwrap();
         change.keep_queues();

@@ -37,26 +37,36 @@ fn the_first_page_gives_a_cluster_that_survives_its_first_host() -> Result<()> {
                 transcript += &done.text();
                 if let Some(printed) = token_in(&done.text()) {
                     token = printed;
-                    hosts.sh(&name, "cd /mnt/brickyard; seq 2000000 >early; echo small >inline; sync early inline")?;
+                    hosts.sh(
+                        &name,
+                        "cd /mnt/brickyard; seq 2000000 >early; echo small >inline; sync early inline",
+                    )?;
                 }
                 if line.contains("qsub") {
                     figure::timed("from setup to the end of the first job", start.elapsed())?;
                 }
             }
-            Step::Output(text) => text.lines().try_for_each(|line| has(&transcript, &line.replace("TOKEN", &token)))?,
+            Step::Output(text) => {
+                text.lines().try_for_each(|line| has(&transcript, &line.replace("TOKEN", &token)))?
+            }
             Step::Healthy => hosts.until("server1", HEALTH, "\"healthy\"")?,
             other => bail!("not expected on this page: {other:?}"),
         }
     }
     has(&hosts.sh("server3", "brickyard node exec all -- id -un ann")?, "==> server1,server2,server3\nann")?;
     ensure!(hosts.sh("server2", "qconf -sql")? == "all.q");
-    let job_on = |name: &str| format!("su - ann -c 'qsub -sync y -b y -q all.q@{name} -o {name}.out hostname >&2; cat {name}.out'");
+    let job_on = |name: &str| {
+        format!("su - ann -c 'qsub -sync y -b y -q all.q@{name} -o {name}.out hostname >&2; cat {name}.out'")
+    };
     ensure!(hosts.sh("server2", &job_on("server1"))? == "server1");
     hosts.sh("server1", "cd /mnt/brickyard; seq 3000000 >late; sync late")?;
 
     hosts.crash("server1")?;
     for name in ["server2", "server3"] {
-        hosts.sh(name, "cd /mnt/brickyard; seq 2000000 | cmp - early; seq 3000000 | cmp - late; grep small inline")?;
+        hosts.sh(
+            name,
+            "cd /mnt/brickyard; seq 2000000 | cmp - early; seq 3000000 | cmp - late; grep small inline",
+        )?;
         hosts.sh(name, "cd /mnt/brickyard; seq 1000000 >$HOSTNAME; sync $HOSTNAME")?;
         ensure!(hosts.sh(name, &job_on(name))? == name);
         hosts.until(name, HEALTH, "\"degraded\"")?;
@@ -132,7 +142,8 @@ fn result(hosts: &mut Fresh) -> Result<Value> {
         )?;
         let status: Value = serde_json::from_str(&hosts.sh(name, "brickyard status --json")?)?;
         let bricks = status["bricks"].as_array().context("no bricks")?.iter();
-        let bricks: Vec<_> = bricks.map(|brick| json!([brick["id"], brick["host"], brick["endpoint"]])).collect();
+        let bricks: Vec<_> =
+            bricks.map(|brick| json!([brick["id"], brick["host"], brick["endpoint"]])).collect();
         let units: Vec<_> = hosts.machine(name)?.services().keys().collect();
         all.push(json!({ "made": made.lines().collect::<Vec<_>>(), "bricks": bricks, "units": units }));
     }
@@ -196,7 +207,10 @@ fn hosts_and_disks_are_added_later_but_not_with_a_used_or_expired_token() -> Res
     has(&hosts.sh("server3", &format!("{join} {DISK}"))?, "brickyard pool set default --copies 2")?;
     hosts.sh("server3", "test ! -e /srv/brickyard/namespace")?;
 
-    has(&hosts.sh("server2", "mkdir brickyard/more; brickyard join --disk brickyard/more")?, "10.77.0.2:7101")?;
+    has(
+        &hosts.sh("server2", "mkdir brickyard/more; brickyard join --disk brickyard/more")?,
+        "10.77.0.2:7101",
+    )?;
     has(&hosts.sh("server1", &format!("brickyard setup {DISK}"))?, "2 copies of the data on 3 hosts")?;
     hosts.until("server1", HEALTH, "\"healthy\"")
 }

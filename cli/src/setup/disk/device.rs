@@ -42,7 +42,11 @@ impl Device {
     pub(super) fn inspect(path: &Path, table: &[Line], may_format: bool) -> Result<Device> {
         let mut file = File::open(path).context("cannot read it")?;
         let bytes = file.seek(SeekFrom::End(0))?;
-        ensure!(bytes >= SMALLEST_DEVICE, "it has less than {} MiB: give a larger device", SMALLEST_DEVICE / MIB);
+        ensure!(
+            bytes >= SMALLEST_DEVICE,
+            "it has less than {} MiB: give a larger device",
+            SMALLEST_DEVICE / MIB
+        );
         let mut device = Device { path: path.to_owned(), bytes, uuid: String::new() };
         let claim = device.claim(&file)?;
         if let Some(uuid) = device.ext4_uuid()? {
@@ -99,7 +103,8 @@ impl Device {
         let mut sector = [0; CLAIM_BYTES];
         file.read_exact_at(&mut sector, self.bytes - CLAIM_BYTES as u64).context("cannot read it")?;
         let text = String::from_utf8_lossy(&sector);
-        let is_uuid = |text: &&str| text.len() == 36 && text.chars().all(|c| c == '-' || c.is_ascii_hexdigit());
+        let is_uuid =
+            |text: &&str| text.len() == 36 && text.chars().all(|c| c == '-' || c.is_ascii_hexdigit());
         Ok(text.trim_end_matches('\0').strip_prefix(CLAIM_PREFIX).filter(is_uuid).map(str::to_owned))
     }
 
@@ -127,7 +132,8 @@ impl Device {
         let mut options = File::options();
         options.read(true).write(for_writing).custom_flags(OFlags::EXCL.bits().cast_signed());
         // A mount, swap, RAID, LVM and multipath all hold their devices exclusively.
-        let file = options.open(&self.path).context("it is mounted or in use: see `lsblk`, and give another")?;
+        let file =
+            options.open(&self.path).context("it is mounted or in use: see `lsblk`, and give another")?;
         if let Some(kind) = self.signatures("TYPE")?.split_whitespace().next() {
             bail!("it has a signature of {kind}, and only an empty device is formatted: {REMEDY_FOR_DATA}");
         }

@@ -25,7 +25,8 @@ impl Loop {
     /// Runs a script that has the device as `$0`.
     fn sh(&self, script: &str) -> String {
         let script = format!("cd \"$1\"; {script}");
-        step::output([Path::new("sh"), Path::new("-ec"), script.as_ref(), &self.path, self.dir.path()]).unwrap()
+        step::output([Path::new("sh"), Path::new("-ec"), script.as_ref(), &self.path, self.dir.path()])
+            .unwrap()
     }
 
     fn inspect(&self, table: &[Line], may_format: bool) -> Result<Disk> {
@@ -114,7 +115,8 @@ fn an_empty_device_needs_the_option_no_user_and_one_name() {
     let disk = Loop::new("64M");
     assert!(disk.inspect(&[], false).unwrap_err().to_string().contains("add --format"));
 
-    let exclusive = rustix::fs::open(&disk.path, rustix::fs::OFlags::EXCL | rustix::fs::OFlags::CLOEXEC, 0.into());
+    let exclusive =
+        rustix::fs::open(&disk.path, rustix::fs::OFlags::EXCL | rustix::fs::OFlags::CLOEXEC, 0.into());
     disk.is_refused_and_unchanged("in use");
     drop(exclusive);
     let open = std::fs::File::open(&disk.path).unwrap();
@@ -198,7 +200,10 @@ fn directories_keep_their_names() {
     let first = run(&[], &["a b", "srv/disk1", "ours"]).unwrap();
     assert_eq!(names(&first), ["disk3", "disk1", "disk4"]);
     let table: Vec<Line> = first.into_iter().filter_map(|disk| disk.line).collect();
-    assert_eq!(names(&run(&table, &["e", "ours", "srv/disk1", "a b/"]).unwrap()), ["disk5", "disk4", "disk1", "disk3"]);
+    assert_eq!(
+        names(&run(&table, &["e", "ours", "srv/disk1", "a b/"]).unwrap()),
+        ["disk5", "disk4", "disk1", "disk3"]
+    );
 
     for (given, words) in [
         (&["theirs"][..], "another cluster"),
