@@ -55,6 +55,11 @@ enum Command {
     /// The host mounts the filesystem and runs jobs. With --disk it stores data too, and the second and third such host
     /// also become namespace servers and masters. Run it again after an interruption, or to add a disk.
     Join(setup::host::JoinOptions),
+    /// Take this host out of its cluster
+    ///
+    /// It moves the data to other hosts, stops the units, unmounts the filesystem and revokes the host's credentials. It
+    /// deletes no data. Run it again after an interruption.
+    Leave(setup::leave::Options),
     /// Run a whole cluster on this machine, in the foreground, and mount it
     ///
     /// The first run creates the cluster in DIR, and later runs reopen it. It prints "ready: MNT" on standard output
@@ -249,6 +254,7 @@ pub fn run(args: Vec<OsString>, launch: fn(Launch, &LogOptions) -> Result<ExitCo
     match cli.command {
         Command::Setup(options) => setup::host::setup(&options),
         Command::Join(options) => setup::host::join(&options),
+        Command::Leave(options) => setup::leave::run(&options),
         Command::Up(options) => start(Launch::Up(options), &cli.log),
         Command::Init(options) => start(Launch::Init(options), &quieter(cli.log)),
         Command::Token(options) => token::run(&options),

@@ -56,7 +56,7 @@ impl fmt::Debug for JoinOptions {
 }
 
 /// Keeps a second `setup` or `join` from running. It locks a directory, so that a refused command leaves no file.
-fn lock() -> Result<File> {
+pub(super) fn lock() -> Result<File> {
     ensure!(rustix::process::geteuid().is_root(), "only root can set up a host: run this with sudo");
     let dir = File::open("/var/lib").context("cannot open /var/lib")?;
     dir.try_lock().context("another `brickyard setup` or `brickyard join` is running on this host")?;

@@ -5,6 +5,7 @@ mod disk;
 mod fstab;
 pub(crate) mod host;
 pub mod invitation;
+pub(crate) mod leave;
 mod plan;
 mod present;
 mod roles;

@@ -43,7 +43,11 @@ fn the_first_page_gives_a_cluster_that_survives_its_first_host() -> Result<()> {
                     )?;
                 }
                 if line.contains("qsub") {
-                    figure::record("from setup to the end of the first job", start.elapsed().as_secs_f64(), "s")?;
+                    figure::record(
+                        "from setup to the end of the first job",
+                        start.elapsed().as_secs_f64(),
+                        "s",
+                    )?;
                 }
             }
             Step::Output(text) => {

@@ -44,6 +44,7 @@ mod hosts_held;
 mod hosts_hostile;
 mod hosts_idle;
 mod hosts_leases;
+mod hosts_leave;
 mod hosts_linearizable;
 mod hosts_links;
 mod hosts_loans;

@@ -1,0 +1,146 @@
+//! The steps that take this host's bricks and its namespace server out of the cluster.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Result, bail, ensure};
+use files::units::size;
+use namespace::bricks::replicated::desired_state::obstacle_to_drain;
+use wire::id::{BrickId, NodeId};
+use wire::map::BrickInfo;
+use wire::meta::{ClusterStatus, ServerInfo};
+use wire::net::Credential;
+
+use crate::admin::bricks;
+use crate::connect::connection::{self, Admin};
+use crate::connect::quorum;
+use crate::setup::present::Present;
+use crate::setup::step::{Step, shell_line};
+
+/// The cluster's status, and this host's parts of it.
+pub struct Storage {
+    status: ClusterStatus,
+    bricks: Vec<BrickId>,
+    server: Option<ServerInfo>,
+}
+
+impl Storage {
+    pub fn new(status: ClusterStatus, present: &Present, own: &[Credential]) -> Storage {
+        let address = present.listen().map(|listen| listen.ip());
+        // The address finds a brick whose disk is dead.
+        let is_own = |brick: &&BrickInfo| {
+            own.iter().any(|own| own.identity().node == brick.node)
+                || brick.endpoint.address().is_some_and(|at| Some(at.ip()) == address)
+        };
+        let id = present.namespace.as_ref().and_then(|identity| identity.number().ok());
+        Storage {
+            bricks: status.map.bricks.values().filter(is_own).map(|brick| brick.id).collect(),
+            server: status.servers.iter().find(|server| Some(server.id) == id).copied(),
+            status,
+        }
+    }
+
+    pub fn is_revoked(&self, node: NodeId) -> bool {
+        self.status.map.revoked.contains(&node)
+    }
+
+    /// # Errors
+    /// The cluster cannot do without this host, or the steps need a credential that the host lacks.
+    pub fn steps(&self, admin: Option<&str>) -> Result<Vec<Step>> {
+        let successor = self.server.map(|server| self.successor(server)).transpose()?;
+        self.ensure_data_can_move()?;
+        let numbers: Vec<String> = self.bricks.iter().map(BrickId::to_string).collect();
+        let mut commands: Vec<Vec<&str>> = Vec::new();
+        // All drains begin first, so that no data moves from one brick of this host to another.
+        commands.extend(numbers.iter().map(|brick| vec!["brickyard", "brick", "drain", brick]));
+        commands.extend(numbers.iter().map(|brick| vec!["brickyard", "brick", "drain", brick, "--wait"]));
+        commands.extend(numbers.iter().map(|brick| vec!["brickyard", "brick", "remove", brick]));
+        let Some(admin) = admin else {
+            ensure!(
+                self.server.is_none(),
+                "run `brickyard credential new-admin /srv/brickyard/namespace/admin.cred` first"
+            );
+            ensure!(
+                commands.is_empty(),
+                "this host has no administrator's credential to remove its bricks: give --cred FILE, or run `{}` on a \
+                 server first",
+                commands.iter().map(shell_line).collect::<Vec<_>>().join(" && ")
+            );
+            return Ok(Vec::new());
+        };
+        let as_admin = |words: &[&str]| Step::command([words, &["--cred", admin]].concat());
+        let mut steps: Vec<Step> = commands.iter().map(|words| as_admin(words)).collect();
+        if let Some((server, successor)) = self.server.zip(successor) {
+            let file = admin.to_owned();
+            let follows = move || {
+                let credential = connection::credential(file.as_ref())?;
+                let status = connection::runtime()?
+                    .block_on(async { Admin::new(&credential, None)?.status().await })?;
+                Ok(!status.servers.iter().any(|now| now.id == server.id && now.leads))
+            };
+            steps.push(
+                as_admin(&["brickyard", "namespace", "lead", &format!("{:016x}", successor.id)])
+                    .unless(follows),
+            );
+            let remove = as_admin(&["brickyard", "namespace", "remove", &format!("{:016x}", server.id)]);
+            steps.push(remove.says("namespace server: removed"));
+        }
+        Ok(steps)
+    }
+
+    /// A server that can lead when `own` is gone.
+    fn successor(&self, own: ServerInfo) -> Result<ServerInfo> {
+        let servers = &self.status.servers;
+        let others = servers.iter().copied().filter(|server| server.votes && server.id != own.id);
+        let (unwell, well): (Vec<_>, Vec<_>) =
+            others.partition(|server| quorum::is_unhealthy(servers, server));
+        match well.first() {
+            Some(successor) if well.len() > unwell.len() => Ok(*successor),
+            None if unwell.is_empty() => bail!(
+                "this host has the last namespace server, which stores the names of all files: let another server join \
+                 first, with a token from `brickyard token host`"
+            ),
+            _ => bail!(
+                "the other namespace servers would have no quorum: `brickyard namespace list` shows which to start first, \
+                 or to remove with `brickyard namespace remove`"
+            ),
+        }
+    }
+
+    /// Applies the namespace's rules for a drain, and estimates whether the other bricks have the space.
+    fn ensure_data_can_move(&self) -> Result<()> {
+        let ClusterStatus { map, desired, bricks: reports, .. } = &self.status;
+        let mut desired = desired.clone();
+        desired.draining.extend(&self.bricks);
+        let mut targets = BTreeSet::new();
+        let mut sources = BTreeSet::new();
+        for &brick in &self.bricks {
+            if let Some(why) = obstacle_to_drain(map, &desired, brick) {
+                bail!(
+                    "the data needs this host: {}; a server can `brickyard join` with --disk, and `brickyard pool set \
+                     POOL --copies N` keeps fewer copies",
+                    bricks::rejection(brick, &why).trim_end_matches(", or give --force")
+                );
+            }
+            for chain in map.chains_of(brick) {
+                let stays = |other: &&BrickInfo| other.alive && !desired.draining.contains(&other.id);
+                let others = map.bricks_for(chain.id.pool()).filter(stays).map(|other| other.id);
+                targets.extend(others.filter(|other| chain.with_all().all(|holder| holder != *other)));
+                sources.insert(brick);
+            }
+        }
+        let of = |set: BTreeSet<BrickId>| {
+            reports.iter().filter(move |(id, _)| set.contains(id)).map(|(_, report)| report)
+        };
+        let needed: u64 =
+            of(sources).map(|report| report.total_bytes.saturating_sub(report.free_bytes)).sum();
+        let free: u64 = of(targets).map(|report| report.free_bytes).sum();
+        ensure!(
+            needed <= free,
+            "this host stores {}, and the running bricks that can take it have {} free: start or add a brick, or free \
+             some space",
+            size(needed),
+            size(free)
+        );
+        Ok(())
+    }
+}
