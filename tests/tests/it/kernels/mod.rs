@@ -9,6 +9,7 @@ mod job;
 mod jobs;
 mod power;
 mod reboot;
+mod setup;
 mod site;
 mod stock;
 

@@ -56,7 +56,7 @@ impl Site {
         fleet.nodes[0].write(&format!("{ROOT}/config/scheduler.toml"), POLICY)?;
         fleet.nodes[0].write(&format!("{ROOT}/config/hosts.toml"), &hosts)?;
         fleet.nodes[0].write(&format!("{ROOT}/config/queues.toml"), QUEUES)?;
-        let stock = Stock::new(&mut fleet.storage)?;
+        let stock = Stock::new(fleet.storage.new_host()?, fleet.storage.workshop().dir(NAME)?)?;
         Ok(Site { stock, fleet, linux: String::new(), failures: Vec::new(), began })
     }
 

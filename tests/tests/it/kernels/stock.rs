@@ -13,13 +13,17 @@ use brickyard_tests::guests::built;
 use brickyard_tests::hosts::Process;
 use brickyard_tests::netns::Host;
 use brickyard_tests::run::{Run, last_lines};
-use brickyard_tests::{HostCluster, wait};
+use brickyard_tests::wait;
 
 /// Its host name.
 pub const NAME: &str = "stock";
 /// The deadline of a boot, a shutdown or a command.
 pub const LIMIT: Duration = Duration::from_secs(900);
-const LOGIN: &str = "root@10.77.0.240";
+/// The address that the image has.
+const FIRST_ADDRESS: &str = "10.77.0.240";
+/// udev costs seconds of each boot, and only a mount by UUID needs it.
+const UDEV_UNITS: [&str; 4] =
+    ["udevd.service", "udev-trigger.service", "udevd-control.socket", "udevd-kernel.socket"];
 
 /// See the module.
 #[derive(Debug)]
@@ -32,6 +36,8 @@ pub struct Stock {
     dir: PathBuf,
     /// The package of the program under test. The guest has it as its second disk.
     package: PathBuf,
+    address: &'static str,
+    has_data_disk: bool,
 }
 
 fn words(line: &str) -> Vec<OsString> {
@@ -39,9 +45,9 @@ fn words(line: &str) -> Vec<OsString> {
 }
 
 impl Stock {
-    /// A host on the cluster's network, switched off.
-    pub fn new(cluster: &mut HostCluster) -> Result<Stock> {
-        let (host, image, dir) = (cluster.new_host()?, built(NAME)?, cluster.workshop().dir(NAME)?);
+    /// A guest on the network of `host`, switched off. Its files are in `dir`.
+    pub fn new(host: Host, dir: PathBuf) -> Result<Stock> {
+        let image = built(NAME)?;
         let network = format!(
             "ip address flush dev eth0; ip link add br0 type bridge; ip tuntap add tap0 mode tap
              for card in eth0 tap0; do ip link set $card master br0 up; done
@@ -55,26 +61,75 @@ impl Stock {
         let build = Run::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../dist/debian/build"));
         let build = build.arg(binary()?).arg(&dir).env("DPKG_DEB_COMPRESSOR_TYPE", "none");
         let package = build.limit(LIMIT).ok()?.text().into();
-        Ok(Stock { connection: None, qemu: None, host, image, dir, package })
+        Ok(Stock {
+            connection: None,
+            qemu: None,
+            host,
+            image,
+            dir,
+            package,
+            address: FIRST_ADDRESS,
+            has_data_disk: false,
+        })
+    }
+
+    /// Gives it an empty `/dev/vdc`, and udev.
+    pub fn add_data_disk(&mut self) -> Result<()> {
+        std::fs::File::create(self.dir.join("data"))?.set_len(4 << 30)?;
+        self.has_data_disk = true;
+        Ok(())
+    }
+
+    /// Gives it another name and address for good, so that a second guest can boot.
+    pub fn rename(&mut self, name: &str, address: &'static str) -> Result<()> {
+        self.sh(&format!(
+            "sed -i 's/{FIRST_ADDRESS}/{address}/; s/{NAME}/{name}/' /etc/hostname /etc/hosts /etc/network/interfaces
+             hostname {name}
+             echo 1 >/proc/sys/net/ipv4/conf/eth0/promote_secondaries
+             ip address add {address}/24 dev eth0"
+        ))?;
+        self.connection = None;
+        self.address = address;
+        self.connect()?;
+        self.sh(&format!("ip address delete {FIRST_ADDRESS}/24 dev eth0")).map(drop)
     }
 
     /// Boots Linux `6.1` or `5.10`, and waits until systemd has started its units. Returns the kernel's release.
     pub fn boot(&mut self, linux: &str) -> Result<String> {
+        self.switch_on(linux)?;
+        self.until_booted(linux)
+    }
+
+    /// The first half of [`Stock::boot`], for guests that wait for each other.
+    pub fn switch_on(&mut self, linux: &str) -> Result<()> {
         ensure!(self.qemu.is_none(), "the guest runs already");
         let (dir, package, kernel) = (self.dir.display(), self.package.display(), self.image.join(linux));
+        let card = self.host.address().to_string().rsplit('.').next().context("no address")?.parse::<u8>()?;
         // Nehalem has the instructions of x86-64-v2, and no others.
         let mut args = words(&format!(
             "-M q35 -cpu Nehalem -accel tcg -smp 2 -m 1536 -nodefaults -display none -no-reboot -serial file:{dir}/console \
              -device virtio-rng-pci -netdev tap,id=net,ifname=tap0,script=no,downscript=no \
-             -device virtio-net-pci,netdev=net,romfile= -drive if=virtio,format=qcow2,cache=unsafe,file={dir}/disk \
+             -device virtio-net-pci,netdev=net,romfile=,mac=52:54:00:00:00:{card:02x} -drive if=virtio,format=qcow2,cache=unsafe,file={dir}/disk \
              -drive if=virtio,format=raw,readonly=on,file={package}"
         ));
         args.extend(["-kernel".into(), kernel.join("vmlinuz").into()]);
         args.extend(["-initrd".into(), kernel.join("initrd.img").into()]);
-        let options =
-            "console=ttyS0 loglevel=5 systemd.show_status=1 cryptomgr.notests mitigations=off panic=-1";
+        let mut options =
+            "console=ttyS0 loglevel=5 systemd.show_status=1 cryptomgr.notests mitigations=off panic=-1 net.ifnames=0".to_owned();
+        if self.has_data_disk {
+            args.extend(words(&format!("-drive if=virtio,format=raw,cache=unsafe,file={dir}/data")));
+        } else {
+            options.extend(UDEV_UNITS.map(|unit| format!(" systemd.mask=systemd-{unit}")));
+        }
         args.extend(["-append".into(), options.into()]);
-        self.qemu.insert(Process::new("qemu", &self.host, Path::new("qemu-system-x86_64"), args)).spawn()?;
+        self.qemu
+            .insert(Process::new("qemu", &self.host, Path::new("qemu-system-x86_64"), args))
+            .spawn()
+            .map(drop)
+    }
+
+    /// The second half.
+    pub fn until_booted(&mut self, linux: &str) -> Result<String> {
         self.connect()?;
         let release = self.sh("systemctl start multi-user.target; uname -r")?;
         ensure!(release.starts_with(&format!("{linux}.")), "Linux {release} runs instead of {linux}");
@@ -104,8 +159,9 @@ impl Stock {
     fn ssh_args(&self) -> Vec<OsString> {
         let mut args = words(&format!(
             "-F none -o BatchMode=yes -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null -o LogLevel=error \
-             -o KexAlgorithms=curve25519-sha256 -S {}/ssh {LOGIN} -i",
-            self.dir.display()
+             -o KexAlgorithms=curve25519-sha256 -S {}/ssh root@{} -i",
+            self.dir.display(),
+            self.address
         ));
         args.push(self.image.join("key").into());
         args
@@ -144,8 +200,16 @@ impl Stock {
 
     /// Asks systemd for a reboot, and waits until the guest resets. It then stays off.
     pub fn shut_down(&mut self) -> Result<()> {
+        self.begin_shutdown()?;
+        self.until_off()
+    }
+
+    pub fn begin_shutdown(&self) -> Result<()> {
         // 255: the shutdown has closed the connection first.
-        self.script("systemctl --no-block start reboot.target").run()?.exited_with(&[0, 255])?;
+        self.script("systemctl --no-block start reboot.target").run()?.exited_with(&[0, 255]).map(drop)
+    }
+
+    pub fn until_off(&mut self) -> Result<()> {
         let qemu = self.qemu.as_mut().context("the guest is off")?;
         wait::until("the guest resets", LIMIT, || qemu.try_end())?;
         (self.qemu, self.connection) = (None, None);
