@@ -48,17 +48,10 @@ pub fn steps(present: &Present) -> Result<Vec<Step>> {
     if root.exists() && Inventory::load(&Site::open(&root)?)?.find(&own_host()).is_some() {
         steps.push(Step::command(["brickyard", "node", "remove", &own_host(), "--root", &shown]));
     }
-    if HostNames::of_agents(&Layout::new(&root))?.iter().any(|name| *name == host) {
-        let program = std::env::current_exe()?.display().to_string();
-        steps.push(Step::command([
-            "env",
-            &format!("BRICKYARD_ROOT={shown}"),
-            &program,
-            "qconf",
-            "-de",
-            &host,
-        ]));
-    }
+    let program = std::env::current_exe()?.display().to_string();
+    let forget = Step::command(["env", &format!("BRICKYARD_ROOT={shown}"), &program, "qconf", "-de", &host]);
+    // `node remove` also removes the host from the scheduler.
+    steps.push(forget.unless(move || Ok(!HostNames::of_agents(&Layout::new(&root))?.contains(&host))));
     steps.push(Step::command([Path::new("umount"), &mount]).says("scheduler and mount: stopped"));
     Ok(steps)
 }
