@@ -131,6 +131,7 @@ fn systemctl(machine: &mut Machine, line: &str) -> Result<String> {
         match (*verb, machine.services().contains_key(unit)) {
             ("start", _) if unit.starts_with('/') => machine.shell(&format!("mount {unit}"))?,
             ("stop", _) if unit.starts_with('/') => machine.shell(&format!("umount {unit}"))?,
+            ("reset-failed", _) => continue,
             ("is-active" | "is-enabled", false) => bail!("inactive"),
             ("is-active" | "is-enabled" | "enable" | "start", true) | ("disable" | "stop", false) => continue,
             _ => machine.shell(&format!("systemctl {verb} {unit}"))?,

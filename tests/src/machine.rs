@@ -188,7 +188,11 @@ impl Machine {
 
     fn stop_service(&mut self, unit: &str) -> Result<()> {
         let mut service = self.services.remove(unit).context("it does not run")?;
-        service.stop()
+        service.signal(Signal::TERM)?;
+        // A server that was removed from the cluster ends by itself, with 78.
+        let code = service.ended_with()?;
+        ensure!([0, 78].contains(&code), "{unit} ended with exit code {code} after SIGTERM");
+        Ok(())
     }
 
     fn start_service(&mut self, unit: &str) -> Result<()> {

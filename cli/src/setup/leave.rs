@@ -64,6 +64,8 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     steps.extend(storage_steps.into_iter().flatten());
     steps.extend(present.bricks.iter().map(|brick| disable(&units::brick(&brick.name))));
     steps.push(disable(units::NAMESPACE));
+    // A removed server has ended by itself, which systemd counts as a failure.
+    steps.push(Step::command(["systemctl", "reset-failed", "brickyard-*"]));
     steps.extend(admin.iter().flat_map(|admin| nodes.iter().map(|node| revoke(admin, *node))));
     steps.extend(files::steps(&present)?);
     step::run(&steps, options.dry_run)?;
