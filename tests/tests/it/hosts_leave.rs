@@ -86,7 +86,8 @@ fn hosts_leave_safely_and_join_again() -> Result<()> {
     );
     has(&hosts.refusal("server3", "brickyard leave")?, "the data needs this host")?;
 
-    let token = hosts.sh("server3", "brickyard token host")?;
+    let token = hosts.sh("server3", "brickyard token host --uses 2")?;
+    has(&hosts.sh("server4", &format!("brickyard join {token}; brickyard leave"))?, "has left")?;
     hosts.sh("server1", &format!("brickyard join {token} {DISK}; {READ}"))?;
     hosts.sh("server1", "qsub -sync y -b y -q all.q@server1 -wd /mnt/brickyard true")?;
     hosts.until("server1", HEALTH, "\"healthy\"")

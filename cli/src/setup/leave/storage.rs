@@ -144,3 +144,64 @@ impl Storage {
         Ok(())
     }
 }
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use wire::id::{BootId, ChainEpoch, ChainId, ClusterId, StoreId};
+    use wire::map::{Chain, ClusterMap, Replica, ReplicaState};
+    use wire::meta::{BrickReport, Downtime};
+
+    use super::*;
+
+    /// The first of three servers. Each brick stores 60 bytes and has 70 free. One chain is on the first two.
+    fn first_of_three() -> Storage {
+        let mut status = crate::admin::status::tests::of(ClusterMap::new(ClusterId([1; 16]), 2));
+        status.bricks.clear();
+        for number in 0..3 {
+            let id = BrickId(number);
+            let endpoint = format!("tls://10.0.0.{number}:7000").parse().unwrap();
+            let brick = BrickInfo {
+                id,
+                store: StoreId([1; 16]),
+                node: NodeId([1; 16]),
+                host: format!("host{number}"),
+                endpoint,
+                boot: BootId(1),
+                alive: true,
+            };
+            status.map.bricks.insert(id, brick);
+            status.bricks.push((id, BrickReport { total_bytes: 130, free_bytes: 70, ..BrickReport::default() }));
+            status.servers.push(ServerInfo {
+                id: number.into(),
+                endpoint,
+                votes: true,
+                leads: number == 0,
+                last_log_index: None,
+                down: None,
+                disk: None.into(),
+            });
+        }
+        let members = [0, 1].map(|brick| Replica { brick: BrickId(brick), state: ReplicaState::Serving });
+        let chain = Chain { id: ChainId(0), epoch: ChainEpoch(1), members: members.into() };
+        status.map.chains.insert(chain.id, chain);
+        Storage { bricks: vec![BrickId(0)], server: Some(status.servers[0]), status }
+    }
+
+    #[test]
+    fn host_leaves_only_if_the_others_suffice() {
+        let refusal = |change: fn(&mut ClusterStatus)| {
+            let mut storage = first_of_three();
+            change(&mut storage.status);
+            storage.steps(Some("admin.cred")).err().map(|error| error.to_string()).unwrap_or_default()
+        };
+        assert_eq!(refusal(|_| {}), "");
+        assert!(refusal(|status| status.bricks[2].1.free_bytes = 59).contains("free some space"));
+        let kill_brick = |status: &mut ClusterStatus| status.map.bricks.get_mut(&BrickId(2)).unwrap().alive = false;
+        assert!(refusal(kill_brick).contains("start or add a brick"));
+        assert!(refusal(|status| _ = status.map.bricks.remove(&BrickId(2))).contains("the data needs this host"));
+        assert!(refusal(|status| status.servers.truncate(1)).contains("last namespace server"));
+        let stop_server = |status: &mut ClusterStatus| status.servers[1].down = Some(Downtime { ms: 5000, at_least: false });
+        assert!(refusal(stop_server).contains("no quorum"));
+    }
+}
