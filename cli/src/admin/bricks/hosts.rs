@@ -15,7 +15,9 @@ use wire::map::{BrickInfo, Chain, ClusterMap};
 use wire::meta::{BrickRejection, ClusterStatus, Order, PoolRejection, ServerInfo};
 use wire::version::Added;
 
-use super::{DrainOptions, Left, drain_left, named, order, print_result, watch};
+use super::drain::{DrainOptions, drain_left};
+use super::wait::{Left, watch};
+use super::{named, order, print_result};
 use crate::admin::status::pools::name_of;
 use crate::admin::status::{health, numbers};
 use crate::connect::connection::{Admin, ClusterOptions};
