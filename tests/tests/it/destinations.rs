@@ -11,6 +11,8 @@ use brickyard_tests::cluster::binary;
 use brickyard_tests::{Run, wait};
 
 const SERVICES: [&str; 5] = ["slack", "mattermost", "teams", "discord", "google_chat"];
+const SELF_SIGN: &str = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key.pem \
+                         -out cert.pem -days 2 -subj /CN=test -addext subjectAltName=IP:127.0.0.1";
 
 /// The servers, and an alerts directory with their certificate and a password. The servers end when their input is closed.
 struct Destinations {
@@ -23,11 +25,16 @@ struct Destinations {
 
 impl Destinations {
     fn start() -> Result<Destinations> {
+        Destinations::certified_by(&format!("{SELF_SIGN} -addext basicConstraints=critical,CA:FALSE"))
+    }
+
+    /// `certify` is a script that writes `key.pem` and `cert.pem`.
+    fn certified_by(certify: &str) -> Result<Destinations> {
         let dir = tempfile::tempdir()?;
-        let certify = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key.pem -out cert.pem -days 2 \
-                       -subj /CN=test -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=critical,CA:FALSE
-                       umask 077; echo 'a secret' >password; echo wrong >wrong; touch lock; chmod 700 .";
-        Run::new("sh").args(["-ec", certify]).cwd(dir.path()).ok()?;
+        let script = format!(
+            "{certify}\numask 077; echo 'a secret' >password; echo wrong >wrong; touch lock; chmod 700 ."
+        );
+        Run::new("sh").args(["-ec", &script]).cwd(dir.path()).ok()?;
         let mut python = Command::new("/usr/bin/python3");
         python.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/clients/destinations.py")).current_dir(dir.path());
         let mut servers =
@@ -117,6 +124,21 @@ fn mail_reaches_a_relay_that_demands_tls_and_a_login() -> Result<()> {
         ensure!(said == (true, "mail to admin@example.org: sent\n".into()), "{said:?}");
         let mail = &d.take(1)?["mail"];
         ensure!(mail.contains("From: <ann@example.org>") && mail.contains("TEST: alerts reach"), "{mail}");
+    }
+    Ok(())
+}
+
+/// `openssl req -x509` marks the certificate as that of an authority.
+#[test]
+fn a_self_signed_authority_is_refused_in_words() -> Result<()> {
+    let d = Destinations::certified_by(SELF_SIGN)?;
+    let mail = format!(
+        "mail_to = ['a@example.org']\n[mail]\nsmtp = '127.0.0.1:{}'\nca_file = 'DIR/cert.pem'",
+        d.ports[0]
+    );
+    for rules in [d.webhooks_at([("slack", "slack")]), mail] {
+        let (is_sent, said) = d.test(&rules)?;
+        ensure!(!is_sent && said.contains("self-signed") && said.contains("CA:FALSE"), "{rules}: {said}");
     }
     Ok(())
 }

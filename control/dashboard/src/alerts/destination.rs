@@ -113,7 +113,8 @@ fn post(webhook: &Webhook, message: &Message) -> Result<(), Failure> {
     let (url, payload) =
         (&webhook.target(), webhook.format.payload(&message.lines, &message.details).to_string());
     let posted = config.build().new_agent().post(url).content_type("application/json").send(&payload);
-    let mut answer = posted.map_err(|error| Failure::new(error.to_string().replace(url, "its URL"), true))?;
+    let explain = |error: ureq::Error| mail::explain_tls(&error.to_string()).replace(url, "its URL");
+    let mut answer = posted.map_err(|error| Failure::new(explain(error), true))?;
     let status = answer.status();
     // A body that cannot be read does not undo the status.
     let body = || answer.body_mut().with_config().limit(BODY_MAX).read_to_string().unwrap_or_default();

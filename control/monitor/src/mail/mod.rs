@@ -20,6 +20,15 @@ const TIME_LIMIT: Duration = Duration::from_secs(30);
 /// shell's for a missing program.
 const FINAL_CODES: [i32; 6] = [64, 65, 67, 77, 126, 127];
 
+/// Puts into words why rustls refuses the certificate of a plain `openssl req -x509`.
+#[must_use]
+pub fn explain_tls(error: &str) -> String {
+    error.replace(
+        "Other(OtherError(CaUsedAsEndEntity))",
+        "it is self-signed as an authority; make it with `-addext basicConstraints=CA:FALSE`, and name it in ca_file",
+    )
+}
+
 /// One message.
 #[derive(Debug, Clone)]
 pub struct Letter {

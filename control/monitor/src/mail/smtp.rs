@@ -37,7 +37,11 @@ fn address(text: &str) -> Address {
 }
 
 fn refusal(error: &Error, to: &[String]) -> Failure {
-    Failure::new(error.to_string().replace(char::is_control, " "), to, !error.is_permanent())
+    Failure::new(
+        super::explain_tls(&error.to_string()).replace(char::is_control, " "),
+        to,
+        !error.is_permanent(),
+    )
 }
 
 fn tls_parameters(config: &MailConfig, host: &str) -> Result<TlsParameters, String> {
