@@ -40,7 +40,7 @@ pub fn resolve(list: &str) -> Result<(Vec<SocketAddr>, Vec<anyhow::Error>)> {
             Err(_) => format!("{text}:{NAMESPACE_PORT}"),
         };
         match with_port.to_socket_addrs().with_context(|| format!("cannot resolve the address {text:?}")) {
-            Ok(resolved) => found.extend(resolved),
+            Ok(resolved) => found.extend(with_own_addresses(text, resolved.collect())?),
             Err(error) => skipped.push(error),
         }
     }
@@ -52,15 +52,28 @@ pub fn resolve(list: &str) -> Result<(Vec<SocketAddr>, Vec<anyhow::Error>)> {
     Ok((found, skipped))
 }
 
-/// Parses the name of a machine. It appears in tables, so it must be one word.
+/// Adds this host's addresses if `text` is a name that has only loopback addresses. The installers of Debian and Ubuntu
+/// write `127.0.1.1 NAME` into `/etc/hosts`, while the host's servers listen on the address of an interface.
+fn with_own_addresses(text: &str, resolved: Vec<SocketAddr>) -> Result<Vec<SocketAddr>> {
+    let is_name = text.parse::<SocketAddr>().is_err() && text.parse::<std::net::IpAddr>().is_err();
+    let is_own_name =
+        is_name && !text.contains("localhost") && resolved.iter().all(|at| at.ip().is_loopback());
+    let Some(port) = resolved.first().filter(|_| is_own_name).map(SocketAddr::port) else {
+        return Ok(resolved);
+    };
+    let own = nodes::network::addresses()?.into_iter().map(|(_, net)| SocketAddr::from((net.addr(), port)));
+    Ok(own.filter(|at| !at.ip().is_loopback()).chain(resolved).collect())
+}
+
+/// Parses the name of a host. It appears in tables, so it must be one word.
 ///
 /// # Errors
 /// The name is empty, too long, or contains spaces or control characters.
 pub fn host_name(text: &str) -> Result<String, String> {
     match text {
-        "" => Err("it is empty: give the name of the machine".to_owned()),
+        "" => Err("it is empty: give the name of the host".to_owned()),
         _ if text.chars().any(|c| c.is_whitespace() || c.is_control()) => {
-            Err("the name of a machine cannot contain spaces".to_owned())
+            Err("the name of a host cannot contain spaces".to_owned())
         }
         _ if text.len() > 255 => Err("it is too long: 255 bytes at most".to_owned()),
         _ => Ok(text.to_owned()),
@@ -86,18 +99,18 @@ pub fn listen_address(text: &str) -> Result<SocketAddr, String> {
     Err(format!("give an IP address and a port, such as 127.0.0.1:{NAMESPACE_PORT}"))
 }
 
-/// Rejects an address that other machines cannot connect to.
+/// Rejects an address that other hosts cannot connect to.
 ///
 /// # Errors
 /// The port is 0, or the address is the wildcard.
 pub fn reachable(listen: SocketAddr) -> Result<SocketAddr> {
     if listen.port() == 0 || listen.ip().is_unspecified() {
-        bail!("--listen {listen}: give the address and port at which other machines reach this one");
+        bail!("--listen {listen}: give the address and port at which other hosts reach this one");
     }
     Ok(listen)
 }
 
-/// Rejects an address that no local interface has, before it is published to other machines. With `at_once`, the port
+/// Rejects an address that no local interface has, before it is published to other hosts. With `at_once`, the port
 /// must also be free.
 ///
 /// # Errors
@@ -106,7 +119,7 @@ pub fn ensure_local(listen: SocketAddr, at_once: bool) -> Result<()> {
     let port = if at_once { listen.port() } else { 0 };
     match std::net::TcpListener::bind((listen.ip(), port)) {
         Err(error) if error.kind() == std::io::ErrorKind::AddrNotAvailable => {
-            bail!("--listen {listen}: this machine has no such address: give one that `ip address` shows")
+            bail!("--listen {listen}: this host has no such address: give one that `ip address` shows")
         }
         Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {
             bail!("--listen {listen}: another program listens there; stop it, or give another port")
@@ -127,6 +140,21 @@ mod tests {
         let error = ensure_local(address, true).unwrap_err().to_string();
         assert!(error.contains("another program listens there"), "{error}");
         ensure_local(address, false).unwrap();
+    }
+
+    #[test]
+    fn own_name_gets_the_addresses_of_the_interfaces() {
+        let loopback = vec!["127.0.1.1:71".parse().unwrap()];
+        let all = with_own_addresses("master1:71", loopback.clone()).unwrap();
+        for (_, net) in nodes::network::addresses().unwrap() {
+            assert_eq!(all.contains(&(net.addr(), 71).into()), !net.addr().is_loopback(), "{all:?}");
+        }
+        assert!(all.ends_with(&loopback));
+        for text in ["127.0.1.1:71", "127.0.1.1", "localhost:71"] {
+            assert_eq!(with_own_addresses(text, loopback.clone()).unwrap(), loopback, "{text}");
+        }
+        let remote = vec!["10.0.0.1:71".parse().unwrap()];
+        assert_eq!(with_own_addresses("master2:71", remote.clone()).unwrap(), remote);
     }
 
     /// A missing port gets the default. An error quotes the invalid text.
