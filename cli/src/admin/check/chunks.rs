@@ -235,12 +235,13 @@ fn check_chunk(
         }
     }
     let serving: Vec<BrickId> = chain.serving().collect();
-    if serving.len() < chain.members.len() {
+    // A chain that is moving has one replica more than it needs.
+    let needed = chain.members.len().min(map.replicas_of(chain.id).into());
+    if serving.len() < needed {
         findings.notes.insert(format!(
-            "chain {} has {} of {} replicas in sync",
+            "chain {} has {} of {needed} replicas in sync",
             chain.id,
-            serving.len(),
-            chain.members.len()
+            serving.len()
         ));
     }
     let of =
@@ -314,6 +315,26 @@ mod tests {
         let mut findings = Findings::default();
         check_chunk(&map, &BTreeMap::from([(Ino(2), file)]), copies[0].1.key, copies, &mut findings);
         findings
+    }
+
+    #[test]
+    fn moving_chain_is_noted_only_if_it_lacks_a_copy() {
+        use ReplicaState::{Leaving, Offline, Serving, Syncing};
+        for (states, expected) in [
+            ([Serving, Serving, Syncing], None),
+            ([Serving, Serving, Leaving], None),
+            ([Serving, Offline, Syncing], Some("chain 1 has 1 of 2 replicas in sync")),
+        ] {
+            let mut map = ClusterMap::new(ClusterId([1; 16]), 2);
+            let members =
+                (0..).zip(states).map(|(brick, state)| Replica { brick: BrickId(brick), state }).collect();
+            map.chains.insert(ChainId(1), Chain { id: ChainId(1), epoch: ChainEpoch(1), members });
+            map.add_table(vec![ChainId(1)]);
+            let copies = [0, 1].map(|brick| (BrickId(brick), chunk(2, 5, 100)));
+            let mut findings = Findings::default();
+            check_chunk(&map, &BTreeMap::from([(Ino(2), file(2))]), copies[0].1.key, &copies, &mut findings);
+            assert_eq!(findings.notes.first().map(String::as_str), expected);
+        }
     }
 
     fn problems(copies: &[(BrickId, ChunkSummary)], size: u64) -> Vec<String> {
