@@ -41,6 +41,9 @@ fn commands_name_what_their_work_waits_for() -> Result<()> {
     let maintenance =
         |options: &[&str]| Ok::<_, anyhow::Error>(cluster.run("brick maintenance")?.arg(&host).args(options));
     says(maintenance(&[])?, 1, "may not stop now")?;
+    let refusal = maintenance(&["--json"])?.run()?.exited_with(&[1])?;
+    let refusal: serde_json::Value = serde_json::from_slice(&refusal.stdout)?;
+    ensure!(refusal["maintenance"] == false && refusal["obstacles"][0].is_string(), "{refusal}");
     says(maintenance(&["--end"])?, 0, "is not in maintenance")?;
     says(maintenance(&["--force"])?, 0, "is in maintenance")?;
     says(cluster.run("brick rebalance")?, 0, &format!("waits: {host} is in maintenance"))?;

@@ -158,6 +158,9 @@ pub(super) async fn maintenance(options: &MaintenanceOptions) -> Result<ExitCode
     let obstacles = obstacles(&status, hosts);
     if !obstacles.is_empty() && !options.force {
         set(was_on).await?;
+        if options.cluster.json {
+            println!("{:#}", json!({ "maintenance": was_on, "can_stop": false, "obstacles": obstacles }));
+        }
         bail!("{}; --force begins the maintenance anyway", refusal(&status, hosts, &obstacles));
     }
     let verdict =
