@@ -45,6 +45,11 @@ fn report_of(status: &ClusterStatus, brick: wire::id::BrickId) -> BrickReport {
     status.bricks.iter().find(|(id, _)| *id == brick).map(|(_, report)| report.clone()).unwrap_or_default()
 }
 
+/// Whether a new leader still waits for a brick's first report.
+fn is_unreported(status: &ClusterStatus, brick: BrickId) -> bool {
+    status.awaiting_heartbeat.contains(&brick) && status.bricks.iter().all(|(id, _)| *id != brick)
+}
+
 pub(crate) fn state_name(state: ReplicaState) -> &'static str {
     match state {
         ReplicaState::Serving => "serving",
@@ -237,13 +242,14 @@ pub fn bricks_as_text(status: &ClusterStatus) -> String {
     for brick in status.map.bricks.values() {
         let report = report_of(status, brick.id);
         let class = has_classes.then(|| status.map.disk_class(brick.id).unwrap_or("-").to_owned());
+        let size = |bytes| if is_unreported(status, brick.id) { "-".to_owned() } else { units::size(bytes) };
         let cells = [
             brick.id.to_string(),
             brick.host.clone(),
             brick_state(status, brick).to_owned(),
             chain_count(status, brick.id).to_string(),
-            units::size(report.total_bytes.saturating_sub(report.free_bytes)),
-            units::size(report.free_bytes),
+            size(report.total_bytes.saturating_sub(report.free_bytes)),
+            size(report.free_bytes),
             report.chunks.to_string(),
             report.corrupt_blocks.to_string(),
             report.repaired_blocks.to_string(),

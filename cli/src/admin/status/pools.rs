@@ -48,6 +48,19 @@ fn space(status: &ClusterStatus, pool: PoolId) -> Option<&PoolStatus> {
     status.pools.iter().find(|space| space.pool == pool)
 }
 
+/// A pool's space, unless the leader still lacks the report of one of its bricks.
+fn known_space(status: &ClusterStatus, pool: PoolId) -> Option<&PoolStatus> {
+    let is_reported = status.map.bricks_for(pool).all(|brick| !super::is_unreported(status, brick.id));
+    space(status, pool).filter(|_| is_reported)
+}
+
+/// The bytes that a pool stores. Bricks count them only every 15 s, so a leader can know of chunks and of no bytes.
+fn known_stored_bytes(status: &ClusterStatus, pool: PoolId) -> Option<u64> {
+    let has_chunks = status.bricks.iter().any(|(_, report)| report.chunks > 0);
+    let is_counted = !has_chunks || status.pools.iter().any(|space| space.stored_bytes > 0);
+    known_space(status, pool).filter(|_| is_counted).map(|space| space.stored_bytes)
+}
+
 fn survives_as_text(status: &ClusterStatus, health: &Judgement, pool: PoolId) -> String {
     match health.survives.get(&pool).copied() {
         None if status.map.chains_in(pool).all(Chain::is_lost) => "- (it has no chains)".to_owned(),
@@ -65,7 +78,8 @@ pub(crate) fn pool_as_json(status: &ClusterStatus, health: &Judgement, pool: &Po
         Redundancy::Copies(copies) => (Some(copies), None),
         Redundancy::Coded { per_host, .. } => (None, Some(per_host)),
     };
-    let (space, survives) = (space(status, pool.id), health.survives.get(&pool.id).copied());
+    let space = known_space(status, pool.id);
+    let survives = health.survives.get(&pool.id).copied();
     json!({
         "name": pool.name,
         "copies": copies,
@@ -80,7 +94,7 @@ pub(crate) fn pool_as_json(status: &ClusterStatus, health: &Judgement, pool: &Po
         },
         "total_bytes": space.map(|space| space.total_bytes),
         "free_bytes": space.map(|space| space.free_bytes),
-        "stored_bytes": space.map(|space| space.stored_bytes),
+        "stored_bytes": known_stored_bytes(status, pool.id),
         "survives_disks": survives.map(|more| more.disks),
         "survives_hosts": survives.map(|more| more.hosts),
     })
@@ -97,16 +111,14 @@ pub(crate) fn as_text(status: &ClusterStatus) -> String {
     let mut table =
         Table::new(&["pool", "redundancy", "disks", ">bricks", ">stored", ">free", "survives the loss of"]);
     for pool in status.map.all_pools() {
-        let size = |bytes: fn(&PoolStatus) -> u64| {
-            space(status, pool.id).map_or("-".to_owned(), |space| units::size(bytes(space)))
-        };
+        let size = |bytes: Option<u64>| bytes.map_or("-".to_owned(), units::size);
         table.row([
             pool.name.to_owned(),
             redundancy(pool.redundancy),
             pool.disks.unwrap_or("any").to_owned(),
             status.map.bricks_for(pool.id).count().to_string(),
-            size(|space| space.stored_bytes),
-            size(|space| space.free_bytes),
+            size(known_stored_bytes(status, pool.id)),
+            size(known_space(status, pool.id).map(|space| space.free_bytes)),
             survives_as_text(status, &health, pool.id),
         ]);
     }
@@ -274,6 +286,34 @@ pub(crate) mod tests {
             let notes = crate::admin::status::bricks_as_text(&status);
             assert_eq!(notes.contains("bring it back"), word == "unavailable", "{notes}");
         }
+    }
+
+    /// A new leader first has no reports, then the bricks' heartbeats, and last their counts of bytes.
+    #[test]
+    fn unreported_space_is_not_shown_as_zero() {
+        let mut status = of(map_without(&[]));
+        let empty = PoolStatus {
+            pool: PoolId::DEFAULT,
+            total_bytes: 0,
+            free_bytes: 0,
+            stored_bytes: 0,
+            tolerance: None,
+        };
+        let figures = |status: &ClusterStatus| {
+            ["stored_bytes", "free_bytes"].map(|key| as_json(status)[0][key].as_u64())
+        };
+        status.pools = vec![empty].into();
+        assert_eq!(figures(&status), [Some(0), Some(0)], "an empty pool");
+        status.awaiting_heartbeat.insert(BrickId(3));
+        assert_eq!(figures(&status), [None, None]);
+        assert!(!as_text(&status).contains("0 B"), "{}", as_text(&status));
+        let bricks = crate::admin::status::bricks_as_text(&status);
+        assert!(bricks.lines().any(|line| line.contains("awaited") && !line.contains("0 B")), "{bricks}");
+        status.awaiting_heartbeat.clear();
+        status.bricks.push((BrickId(3), wire::meta::BrickReport { chunks: 1, ..Default::default() }));
+        assert_eq!(figures(&status), [None, Some(0)]);
+        status.pools = vec![PoolStatus { stored_bytes: 7, ..empty }].into();
+        assert_eq!(figures(&status), [Some(7), Some(0)]);
     }
 
     fn health(status: &ClusterStatus) -> &'static str {
