@@ -417,7 +417,12 @@ async fn mount(options: &MountArgs) -> Result<Mounted> {
             .with_context(|| format!("cannot open a session with the namespace as {}", file.display()))?,
         Err(_) => {
             let asked: Vec<_> = options.namespaces.iter().map(ToString::to_string).collect();
-            bail!("the namespace has not answered for {} s at {}", options.wait.as_secs(), asked.join(", "))
+            let advice = files::advice::START_NAMESPACE;
+            bail!(
+                "the namespace has not answered for {} s at {}; {advice}",
+                options.wait.as_secs(),
+                asked.join(", ")
+            )
         }
     };
     follow_server_names(&client, options);

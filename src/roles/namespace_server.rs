@@ -123,9 +123,10 @@ pub fn init(options: &InitOptions) -> Result<ExitCode> {
     println!(
         "cluster {cluster} is in {dir}\n\
          start it:         brickyard namespace --dir {dir}\n\
-         add a server:     brickyard namespace --dir DIR --listen ADDR:PORT --join {listen} --token TOKEN\n\
-         add a brick:      brickyard brick --dir BRICKDIR --listen ADDR:PORT --join {listen} --token TOKEN\n\
-         create a token:   brickyard token --cred {admin} namespace|brick",
+         create a token:   brickyard token --cred {admin} namespace|brick|client >FILE\n\
+         add a server:     brickyard namespace add --dir DIR --listen ADDR:PORT --join {listen} --token-file FILE\n\
+         add a brick:      brickyard brick add --dir DIR --listen ADDR:PORT --join {listen} --token-file FILE\n\
+         mount it:         mount -t brickyard {listen}:/ MNT -o tokenfile=FILE",
         dir = dir.display(),
         admin = admin_credential(dir).display(),
     );

@@ -71,6 +71,9 @@ fn show_status(status: &Status) {
     }
     if status.active.is_none() {
         println!("No master is active. Submitted jobs wait; running jobs and services go on.");
+        if status.standbys.is_empty() {
+            println!("No master runs: {}.", files::advice::START_MASTER);
+        }
     }
     if let Some(error) = &status.settings_error {
         println!("{error}");

@@ -48,11 +48,11 @@ pub struct Options {
 /// The passwords for an address.
 ///
 /// # Errors
-/// Other machines could connect and there is no file, or the file is invalid.
+/// Other hosts could connect and there is no file, or the file is invalid.
 pub fn passwords_for(address: SocketAddr, file: Option<&Path>, flag: &str) -> Result<Option<Passwords>> {
     if file.is_none() && !address.ip().is_loopback() {
         bail!(
-            "other machines can reach the dashboard at {address}, so it needs {flag} FILE: create one with `htpasswd \
+            "other hosts can reach the dashboard at {address}, so it needs {flag} FILE: create one with `htpasswd \
              -B -c FILE USER`"
         );
     }
@@ -72,6 +72,12 @@ pub fn run(options: Options) -> Result<ExitCode> {
     };
     let address = listener.local_addr()?;
     let passwords = passwords_for(address, options.passwords.as_deref(), "--passwords")?;
+    if let Some(file) = options.storage.cred.as_ref().filter(|file| matches!(file.try_exists(), Ok(false))) {
+        bail!(
+            "{0} does not exist: copy the mount's credential there, with `cp /var/lib/brickyard/client-*.cred {0}`",
+            file.display()
+        );
+    }
     let observer =
         Arc::new(Observer::start(&options.root, options.storage.reader()?).context("cannot start threads")?);
     let alerts = Alerts::start(observer.clone(), options.alerts.as_deref())?;

@@ -23,11 +23,33 @@ const LINE_WAIT: Duration = Duration::from_secs(5);
 /// With `-now y`: how long a job may wait once a master has accepted it, and how long it may wait for a master.
 const NOW_WITHIN: Duration = Duration::from_secs(2);
 const MASTER_WITHIN: Duration = Duration::from_secs(20);
+/// How long a waiting command gives the first agent of a new cluster.
+const AGENT_WITHIN: Duration = Duration::from_secs(5);
 /// Ends the reason why a job could not start at once.
 pub(crate) const NOW_ADVICE: &str = " (with -now n a job waits)";
 
 pub(crate) fn delete(layout: &Layout, job: JobId) -> Result<(), Failure> {
     Ok(inbox::hand_in(layout, &[Command::Delete { job, tasks: None, force: false }])?)
+}
+
+/// Warns once if a job waits in a cluster in which no agent has ever run.
+#[derive(Debug)]
+struct AgentCheck(Option<Instant>);
+
+impl AgentCheck {
+    fn new() -> AgentCheck {
+        AgentCheck(Some(Instant::now() + AGENT_WITHIN))
+    }
+
+    fn warn_if_due(&mut self, layout: &Layout) {
+        let is_due = self.0.take_if(|due| *due <= Instant::now()).is_some();
+        if is_due && files::disk::names(&layout.status()).is_ok_and(|hosts| hosts.is_empty()) {
+            crate::warn(&format!(
+                "the job waits, because no agent has run yet: {}",
+                files::advice::START_AGENT
+            ));
+        }
+    }
 }
 
 /// Follows a job up to its start.
@@ -38,6 +60,7 @@ pub(crate) struct Start<'a> {
     /// With `-now y`: the time by which the job must have started.
     deadline: Option<Instant>,
     follower: recover::Follower,
+    agents: AgentCheck,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,12 +77,14 @@ impl<'a> Start<'a> {
             job,
             deadline: now.then(|| Instant::now() + MASTER_WITHIN),
             follower: Default::default(),
+            agents: AgentCheck::new(),
         }
     }
 
     /// # Errors
     /// The job cannot start, or not now. It is deleted.
     pub fn progress(&mut self) -> Result<Progress, Failure> {
+        self.agents.warn_if_due(self.layout);
         let found = self.follower.catch_up(self.layout)?;
         if let Some(fate) = found.fate_in_rollback(self.job) {
             return Err(Failure::new(fate));
@@ -79,7 +104,7 @@ impl<'a> Start<'a> {
                     self.deadline.map(|at| if job.is_some() { at.min(now + NOW_WITHIN) } else { at });
                 return Ok(Progress::Waiting);
             }
-            None => "no master has answered".into(),
+            None => format!("no master has answered: {}", files::advice::START_MASTER),
             Some(_) => {
                 let view = view::load(self.layout.clone())?;
                 let reasons = view.queue.jobs.get(&self.job).map(|job| view.why_waiting(job)).transpose()?;
@@ -161,7 +186,9 @@ pub(crate) fn until_over(
     let mut vanished = 0;
     let mut ended: Option<Instant> = None;
     let mut news = ErrorNews::default();
+    let mut agents = AgentCheck::new();
     loop {
+        agents.warn_if_due(layout);
         if let Some(Ok(Some(_))) = signals.map(SignalFd::read_signal) {
             delete(layout, id)?;
             return Err(Failure::new(format!("interrupted: job {id} is deleted")));

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use cli::term::show::counted;
+use files::advice::ADD_BRICK;
 use fs_client::Client;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -147,7 +148,7 @@ fn lacking(map: &ClusterMap) -> String {
     let machines: BTreeSet<&str> = up().map(|brick| brick.host.as_str()).collect();
     format!(
         "the cluster can store nothing yet and waits for bricks: {} on {} up; start more, on at least {}, or as many \
-         as `brickyard init --bricks` requires",
+         as `brickyard init --bricks` requires; {ADD_BRICK}",
         counted(up().count(), "brick", "bricks"),
         counted(machines.len(), "machine is", "machines are"),
         counted(map.replicas, "machine", "machines")

@@ -176,7 +176,7 @@ fn summarize(status: &ClusterStatus, judgement: &Judgement) -> (Condition, Strin
     }
     let all = map.chains.len();
     if all == 0 {
-        return (Condition::Waiting, without_chains(status));
+        return (Condition::Waiting, format!("{}; {}", without_chains(status), files::advice::ADD_BRICK));
     }
     let unserved = judgement.count_below(Health::Degraded);
     if unserved > 0 {
