@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::sync::LazyLock;
 
 use anyhow::Result;
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use wire::version::PROTOCOL_VERSION;
 
 use crate::admin::{
@@ -16,6 +16,7 @@ use crate::connect::connection::ClusterOptions;
 use crate::connect::control_directory::advise;
 use crate::roles::{Launch, brick, namespace, scheduler, up};
 use crate::term::errors;
+use crate::term::help::{self, Group};
 use crate::term::logging::{self, LogOptions};
 use crate::user::{clone, ha, quota, snapshot, trash, volume, watch};
 use crate::{install, monitor, node_admin, setup, upgrade, vms};
@@ -23,6 +24,23 @@ use crate::{install, monitor, node_admin, setup, upgrade, vms};
 /// The text of `--version`. The number is the newest protocol version that the program speaks.
 static VERSION: LazyLock<String> =
     LazyLock::new(|| format!("{}, protocol {PROTOCOL_VERSION}", env!("CARGO_PKG_VERSION")));
+
+/// The commands in the order of `--help` (`every_command_is_in_one_group`).
+const GROUPS: &[Group] = &[
+    Group { heading: "Set up a cluster", commands: "setup join leave token up install" },
+    Group { heading: "Watch the cluster", commands: "status health dashboard alert metric stuck session" },
+    Group { heading: "Work with files", commands: "quota trash clone volume snapshot watch ha" },
+    Group { heading: "Administer storage", commands: "pool class check backup restore mirror salvage" },
+    Group {
+        heading: "Administer hosts and users",
+        commands: "user node host service credential upgrade import-slurm",
+    },
+    Group { heading: "Run virtual machines", commands: "vm image cluster lab" },
+    Group {
+        heading: "Run and administer single roles",
+        commands: "init namespace brick master agent boot-server end-jobs ssh-rule",
+    },
+];
 
 #[derive(Debug, Parser)]
 #[command(
@@ -60,19 +78,19 @@ enum Command {
     /// It moves the data to other hosts, stops the units, unmounts the filesystem and revokes the host's credentials. It
     /// deletes no data. Run it again after an interruption.
     Leave(setup::leave::Options),
-    /// Run a whole cluster on this machine, in the foreground, and mount it
+    /// Run a whole cluster on this host, in the foreground, and mount it
     ///
     /// The first run creates the cluster in DIR, and later runs reopen it. It prints "ready: MNT" on standard output
     /// when the mount is usable, and then the dashboard's address. Ctrl-C or SIGTERM unmounts and stops it cleanly.
     Up(up::UpOptions),
-    /// Create a cluster for several machines, and exit
+    /// Create a cluster for several hosts, and exit
     ///
     /// DIR gets the certificate authority, the administrator's credential (DIR/admin.cred) and the first namespace
     /// server. Start that server with `brickyard namespace --dir DIR`.
     Init(namespace::InitOptions),
-    /// Create and print a join token for a new machine
+    /// Create and print a join token for a new host
     Token(token::Options),
-    /// List, revoke and renew the credentials of machines and administrators
+    /// List, revoke and renew the credentials of hosts and administrators
     #[command(subcommand)]
     Credential(credentials::Command),
     /// Run a namespace server, which stores the metadata and the cluster map, or administer the servers
@@ -96,7 +114,7 @@ enum Command {
     Status(ClusterOptions),
     /// List the processes that wait for a lock, and the lock holders
     ///
-    /// The locks of a failed machine expire automatically. To break a lock that a running process does not release, run
+    /// The locks of a failed host expire automatically. To break a lock that a running process does not release, run
     /// `setfattr -n user.brickyard.lock.break -v GENERATION FILE` on a mount. `getfattr --only-values -n
     /// user.brickyard.lock FILE` lists all locks on a file.
     Stuck(ClusterOptions),
@@ -152,7 +170,7 @@ enum Command {
     Snapshot(snapshot::Command),
     /// Keep a copy of a volume on a second cluster (root only)
     ///
-    /// Both clusters must be mounted on this machine. A run takes a snapshot of SOURCE, copies what has changed since the
+    /// Both clusters must be mounted on this host. A run takes a snapshot of SOURCE, copies what has changed since the
     /// last run, and takes the same snapshot of TARGET. It can be interrupted at any point. Nothing else may write to
     /// TARGET.
     ///
@@ -166,7 +184,7 @@ enum Command {
     Restore(backup::RestoreOptions),
     /// Run the scheduler's master, or administer the masters of a cluster
     ///
-    /// Run it on two or three machines. One is active, and another takes over when it dies, hangs or loses the network.
+    /// Run it on two or three hosts. One is active, and another takes over when it dies, hangs or loses the network.
     Master(scheduler::MasterOptions),
     /// Run the agent, which runs jobs, services and VMs on this host
     Agent(scheduler::AgentOptions),
@@ -190,7 +208,7 @@ enum Command {
     /// Keep programs running on a set of hosts, with failover
     #[command(subcommand)]
     Service(services::Command),
-    /// Run a command on one of several machines at a time
+    /// Run a command on one of several hosts at a time
     #[command(subcommand)]
     Ha(ha::Command),
     /// List, install, update and power the cluster's nodes, and run commands on them
@@ -218,7 +236,7 @@ enum Command {
     ///
     /// Exit code 0: OK; 1: WARNING; 2: CRITICAL, also if the mount or the namespace does not answer in time; 3: UNKNOWN.
     Health(monitor::health::Options),
-    /// Show and silence the alerts of the dashboard on this machine
+    /// Show and silence the alerts of the dashboard on this host
     Alert(monitor::alert::Options),
     /// Record metrics of your own, and show those of a host
     Metric(monitor::metric::Options),
@@ -237,7 +255,7 @@ enum Command {
 /// # Errors
 /// The command failed. The caller prints the error in one line.
 pub fn run(args: Vec<OsString>, launch: fn(Launch, &LogOptions) -> Result<ExitCode>) -> Result<ExitCode> {
-    let cli = match Cli::try_parse_from(&args) {
+    let cli = match parse(&args) {
         Ok(cli) => cli,
         // For Nagios, the usual exit code 2 means CRITICAL.
         Err(error) if error.use_stderr() && args.get(1).is_some_and(|name| name == "health") => {
@@ -264,7 +282,7 @@ pub fn run(args: Vec<OsString>, launch: fn(Launch, &LogOptions) -> Result<ExitCo
             Some(namespace::Command::Move(options)) => {
                 start(Launch::NamespaceMove(options), &quieter(cli.log))
             }
-            Some(namespace::Command::Add(server)) => start(Launch::NamespaceAdd(server), &cli.log),
+            Some(namespace::Command::Add(server)) => start(Launch::NamespaceAdd(server), &quieter(cli.log)),
             None => start(Launch::Namespace(options), &cli.log),
         },
         Command::Brick(mut options) => {
@@ -273,7 +291,8 @@ pub fn run(args: Vec<OsString>, launch: fn(Launch, &LogOptions) -> Result<ExitCo
                 Some(brick::Command::Add(bricks)) => (options.bricks, options.prepare) = (bricks, true),
                 None => {}
             }
-            start(Launch::Brick(options), &cli.log)
+            let log = if options.prepare { quieter(cli.log) } else { cli.log };
+            start(Launch::Brick(options), &log)
         }
         Command::Pool(command) => pools::run(command),
         Command::Class(command) => classes::run(command),
@@ -332,6 +351,10 @@ pub fn run(args: Vec<OsString>, launch: fn(Launch, &LogOptions) -> Result<ExitCo
     }
 }
 
+fn parse(args: &[OsString]) -> Result<Cli, clap::Error> {
+    Cli::from_arg_matches(&help::arrange(Cli::command(), GROUPS).try_get_matches_from(args)?)
+}
+
 /// Lowers the default log level to `warn`, for a command that exits after one task.
 fn quieter(mut log: LogOptions) -> LogOptions {
     if log.log == "info" {
@@ -346,12 +369,42 @@ mod tests {
 
     #[test]
     fn definitions_are_sound() {
-        Cli::command().debug_assert();
+        help::arrange(Cli::command(), GROUPS).debug_assert();
+    }
+
+    fn parsed(line: &str) -> Result<Cli, clap::Error> {
+        parse(&Vec::from_iter(line.split(' ').map(OsString::from)))
+    }
+
+    fn help_of(line: &str) -> String {
+        parsed(line).err().map(|help| help.to_string()).unwrap_or_default()
+    }
+
+    #[test]
+    fn every_command_is_in_one_group() {
+        let help = help_of("brickyard --help");
+        for sub in Cli::command().get_subcommands().filter(|sub| !sub.is_hide_set()) {
+            let lines = help.lines().filter(|line| line.starts_with(&format!("  {} ", sub.get_name())));
+            assert_eq!(lines.count(), 1, "put {} into one of GROUPS:\n{help}", sub.get_name());
+        }
+    }
+
+    #[test]
+    fn logging_options_are_listed_once_and_accepted_everywhere() -> Result<(), clap::Error> {
+        assert!(help_of("brickyard --help").contains("--log-format"));
+        for line in ["brickyard up --help", "brickyard brick drain -h", "brickyard help vm run"] {
+            let help = help_of(line);
+            assert!(help.contains("Usage:") && !help.contains("--log-format"), "{help}");
+        }
+        for line in ["--log trace vm list", "vm --log trace list", "vm list --log trace"] {
+            assert_eq!(parsed(&format!("brickyard {line}"))?.log.log, "trace", "{line}");
+        }
+        Ok(())
     }
 
     fn refused(line: &str) -> Option<String> {
         let args: Vec<OsString> = line.split(' ').map(OsString::from).collect();
-        let error = Cli::try_parse_from(&args).err()?;
+        let error = parse(&args).err()?;
         errors::usage_error(&error, &Cli::command(), &args)
     }
 
@@ -368,6 +421,8 @@ mod tests {
             ("brickyard up --data d --mount m --log-format xml", &["'xml'", "[possible values: text, json]"]),
             ("brickyard status --data d --cred c", &["--data <DIR>", "--cred <FILE>"]),
             ("brickyard status", &["--data DIR", "--cred FILE", "--join", "see \"brickyard status --help\""]),
+            ("brickyard status", &["`brickyard setup`", "`brickyard join TOKEN`"]),
+            ("brickyard token brick", &["--cred <FILE>", "`brickyard setup`"]),
             ("brickyard brick list", &["--data DIR", "--cred FILE", "see \"brickyard brick list --help\""]),
             ("brickyard check --join 10.0.0.1:1", &["--cred"]),
             ("brickyard --log info brick drain x", &["'x'", "see \"brickyard brick drain --help\""]),
@@ -451,7 +506,8 @@ mod tests {
 
     #[test]
     fn every_released_subcommand_and_flag_exists() {
-        let (mut command, mut lines) = (Cli::command(), Vec::new());
+        let mut command = help::arrange(Cli::command(), GROUPS);
+        let mut lines = Vec::new();
         command.build();
         surface(&command, "brickyard", &mut lines);
         let released = include_str!("../../tests/released/commands.txt").lines();

@@ -8,12 +8,13 @@ use std::process::ExitCode;
 
 use clap::Command;
 use clap::error::ErrorKind;
+use files::advice::NO_CLUSTER;
 
 /// Clap's rendering of the two options that select a cluster.
 const CLUSTER_USAGE: &str = "<--data <DIR>|--cred <FILE>>";
 /// Replaces [`CLUSTER_USAGE`] in usage errors.
-const CLUSTER_HELP: &str = "--data DIR (on the cluster's machine: the directory of `brickyard up --data` or `brickyard namespace --dir`) or \
-     --cred FILE (on any machine: the administrator's credential, with --join ADDR:PORT if it has no namespace \
+const CLUSTER_HELP: &str = "--data DIR (on the cluster's host: the directory of `brickyard up --data` or `brickyard namespace --dir`) or \
+     --cred FILE (on any host: the administrator's credential, with --join ADDR:PORT if it has no namespace \
      address)";
 
 /// The exit code for an invalid command line.
@@ -60,7 +61,11 @@ pub fn usage_error(error: &clap::Error, command: &Command, args: &[OsString]) ->
     if help.contains(&error.kind()) {
         return None;
     }
-    let what = condensed(&error.render().to_string()).replace(CLUSTER_USAGE, CLUSTER_HELP);
+    let text = condensed(&error.render().to_string());
+    let mut what = text.replace(CLUSTER_USAGE, CLUSTER_HELP);
+    if error.kind() == ErrorKind::MissingRequiredArgument && text.contains("--cred <FILE>") {
+        what.push_str(&format!("; you have no default admin.cred on this host; {NO_CLUSTER}"));
+    }
     Some(format!("{what}; see \"{} --help\"", subcommand_path(command, args)))
 }
 

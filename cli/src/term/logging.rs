@@ -6,14 +6,17 @@ use anyhow::{Result, anyhow};
 use clap::{Args, ValueEnum};
 use tracing_subscriber::EnvFilter;
 
+/// Keeps the options apart from a command's own in its manual page.
+const HEADING: &str = "Logging";
+
 /// The logging options of long-running commands, which log to standard error.
 #[derive(Debug, Clone, Args)]
 pub struct LogOptions {
     /// Format of log lines
-    #[arg(long, global = true, value_enum, default_value = "text")]
+    #[arg(long, global = true, value_enum, default_value = "text", help_heading = HEADING)]
     pub log_format: LogFormat,
     /// Log level (error, warn, info, debug, trace), or a filter such as "warn,brickyard_namespace=debug"
-    #[arg(long, global = true, env = "BRICKYARD_LOG", default_value = "info", hide_env_values = true)]
+    #[arg(long, global = true, env = "BRICKYARD_LOG", default_value = "info", hide_env_values = true, help_heading = HEADING)]
     pub log: String,
 }
 

@@ -4,6 +4,7 @@
 pub mod output;
 pub mod errors;
 pub mod guest_text;
+pub mod help;
 pub mod logging;
 pub mod progress;
 pub mod show;
