@@ -16,6 +16,7 @@ use wire::net::pki::random_id;
 use wire::net::{Restrictions, Role};
 
 use crate::connect::connection::{self, Admin};
+use crate::connect::own_cluster;
 
 /// Whom a token admits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -93,7 +94,8 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 
 /// Registers a new token with the namespace, and returns its text.
 pub(crate) fn create(options: &Options) -> Result<String> {
-    let file = options.cred.clone().or_else(connection::default_credential).context("give --cred FILE")?;
+    let file = own_cluster::credential(options.cred.as_deref(), options.join.as_deref())?
+        .context("give --cred FILE")?;
     if options.role == Joiner::Role(Role::Admin) {
         bail!(
             "there are no tokens for administrators: copy the file {} to them instead, or create another with \

@@ -56,7 +56,7 @@ pub struct ClusterOptions {
     /// Data directory of `brickyard up`, or the directory of a namespace server
     #[arg(long, value_name = "DIR")]
     pub data: Option<PathBuf>,
-    /// The administrator's credential, on any machine [default: admin.cred in /etc/brickyard or /srv/brickyard/namespace]
+    /// The administrator's credential, on any host [default: admin.cred in /etc/brickyard or /srv/brickyard/namespace]
     #[arg(long, value_name = "FILE", conflicts_with = "data")]
     pub cred: Option<PathBuf>,
     /// Addresses of the namespace servers [default: those in the credential]
@@ -106,7 +106,8 @@ impl Admin {
             (None, Some(dir)) => Admin::of_data_dir(dir),
             (None, None) => Admin::new(
                 &credential(
-                    &default_credential().context("select a cluster with --data DIR or --cred FILE")?,
+                    &super::own_cluster::credential(None, options.join.as_deref())?
+                        .context("select a cluster with --data DIR or --cred FILE")?,
                 )?,
                 options.join.as_deref(),
             ),
@@ -374,7 +375,7 @@ impl Admin {
         )
     }
 
-    /// Whether to retry a single server whose machine may have stalled: the request was not sent, and the connection is
+    /// Whether to retry a single server whose host may have stalled: the request was not sent, and the connection is
     /// not refused.
     async fn may_answer_yet(&self, namespace: &Endpoint, failed: &CallError) -> bool {
         failed.delivery() == Delivery::NotSent
@@ -431,7 +432,11 @@ impl Admin {
             match (is_final, is_answer) {
                 (true, true) => return Err(error),
                 // A server's rejection is more useful than another server's timeout.
-                (true, false) => return Err(answered.unwrap_or(error)),
+                (true, false) => {
+                    let advised =
+                        || anyhow!("{}; {}", errors::one_line(&error), files::advice::START_NAMESPACE);
+                    return Err(answered.unwrap_or_else(advised));
+                }
                 (false, true) => answered = Some(error),
                 (false, false) => {}
             }

@@ -4,4 +4,5 @@ pub mod address;
 pub mod connection;
 pub(crate) mod control_directory;
 pub mod joining;
+pub mod own_cluster;
 pub mod quorum;

@@ -24,7 +24,7 @@ use crate::term::show::{Table, plain};
 pub struct Options {
     #[command(subcommand)]
     command: Command,
-    /// The directory that `brickyard dashboard --alerts` uses on this machine
+    /// The directory that `brickyard dashboard --alerts` uses on this host
     #[arg(
         long,
         global = true,

@@ -8,7 +8,7 @@ use std::process::{Command, ExitCode, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow};
 use clap::{Args, ValueEnum};
 use dashboard::checks::{self, Report};
 use dashboard::finding::{Area, Kind};
@@ -185,12 +185,19 @@ fn check(options: Options) -> Result<Vec<Report>> {
         format!("no answer within {} s", options.timeout.as_secs()),
     );
     let (rules, storage_areas) = (options.rules()?, options.areas(false));
-    let reader =
-        if storage_areas.is_empty() { None } else { options.storage.clone().or_default().reader()? };
-    if reader.is_none() && options.areas(true).is_empty() {
-        bail!("this check needs a credential: give --cred FILE or --data DIR");
-    }
     let mount = (!options.areas(true).is_empty()).then(start_child).transpose()?;
+    let mut skipped = None;
+    let mut reader = None;
+    if !storage_areas.is_empty() {
+        // The choice of a default credential asks the mount of the working directory, which may hang.
+        let given = options.storage.clone();
+        let chosen = in_background(move || given.or_default())?.recv_timeout(left() / 2);
+        match chosen.unwrap_or_else(|_| Err(anyhow!("the mount of the working directory does not answer"))) {
+            Ok(storage) => reader = storage.reader()?,
+            Err(why) if mount.is_none() => return Err(why),
+            Err(why) => skipped = Some(format!("storage is not checked ({})", errors::one_line(&why))),
+        }
+    }
     let mut found = Vec::new();
     if let Some(storage) = reader.map(in_background).transpose()? {
         let seen = Observation {
@@ -209,5 +216,6 @@ fn check(options: Options) -> Result<Vec<Report>> {
             Err(_) => found.push(Report { summary: "nothing is mounted here".into(), ..Report::default() }),
         },
     }
+    found.extend(skipped.map(|summary| Report { summary, ..Report::default() }));
     Ok(found)
 }

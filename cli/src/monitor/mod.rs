@@ -7,12 +7,13 @@ pub mod serve;
 
 use std::path::PathBuf;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use clap::Args;
 use dashboard::observation::ReadStorage;
 
 use crate::admin::status::observed;
 use crate::connect::connection::{self, Admin, ClusterOptions};
+use crate::connect::own_cluster;
 
 /// How to reach the namespace, if at all.
 #[derive(Debug, Clone, Args)]
@@ -30,11 +31,17 @@ pub struct StorageOptions {
 
 impl StorageOptions {
     /// Falls back to the default administrator's credential, if no other is given and this user can read it.
-    fn or_default(mut self) -> Self {
+    ///
+    /// # Errors
+    /// There is no credential of the cluster that is meant.
+    fn or_default(mut self) -> Result<Self> {
         if self.cred.is_none() && self.data.is_none() {
-            self.cred = connection::default_credential().filter(|path| std::fs::File::open(path).is_ok());
+            let default = own_cluster::credential(None, self.join.as_deref())?;
+            let readable = default.filter(|path| std::fs::File::open(path).is_ok());
+            self.cred =
+                Some(readable.context("this check needs a credential: give --cred FILE or --data DIR")?);
         }
-        self
+        Ok(self)
     }
 
     /// `None` without a credential. The function must not run on an asynchronous thread.

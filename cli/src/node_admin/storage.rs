@@ -46,7 +46,7 @@ impl StorageOptions {
     /// # Errors
     /// There is no administrator's credential.
     pub fn connect(&self) -> Result<Connection> {
-        let file = self.cred.clone().or_else(connection::default_credential);
+        let file = crate::connect::own_cluster::credential(self.cred.as_deref(), self.join.as_deref())?;
         let file = file.context("this command needs the administrator's credential: give --cred FILE")?;
         let (credential, runtime) = (connection::credential(&file)?, connection::runtime()?);
         ensure!(

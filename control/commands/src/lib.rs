@@ -1,7 +1,7 @@
 //! The scheduler's commands. Each is a `main` that takes the arguments after the command's name and returns the exit code.
 //!
 //! A command finds the control directory through `BRICKYARD_ROOT`, which names a mount point or the directory itself.
-//! Without that variable it uses the Brickyard mount of the working directory, or else the one mounted last. It contacts
+//! Without that variable it uses the cluster of the working directory, or outside all mounts the last one. It contacts
 //! no server: a submission is one file in `jobs/ids`, and a query reads the snapshot and the journal's tail.
 //!
 //! The module `slurm` has Slurm's commands. Scripts parse the output and the exit codes of the others, so both follow Grid
@@ -52,6 +52,7 @@ use std::process::ExitCode;
 
 use files::{Error, Result};
 
+pub use find::mount_of_other_cluster;
 pub use slurm::COMMANDS as SLURM_COMMANDS;
 pub use slurm::import::{ImportReport, SlurmFiles, import_slurm};
 use warnings::warn;

@@ -106,6 +106,7 @@ mod suites;
 mod trash;
 mod trees;
 mod tutorial;
+mod two_clusters;
 mod unprivileged;
 mod upgrade;
 mod vms;

@@ -34,7 +34,10 @@ impl ClusterJournal {
             return Ok(None);
         }
         let runtime = connection::runtime()?;
-        let admin = runtime.block_on(async { Admin::of(options) })?;
+        // `dir` selects the cluster, and not the working directory.
+        let cred =
+            options.cred.clone().or_else(connection::default_credential).filter(|_| options.data.is_none());
+        let admin = runtime.block_on(async { Admin::of(&ClusterOptions { cred, ..options.clone() }) })?;
         let map = runtime.block_on(admin.map())?;
         runtime.block_on(watch::ensure_same_cluster(&admin, dir))?;
         let journal = ClusterJournal { admin, cluster: map.cluster, runtime };
