@@ -32,10 +32,10 @@ pub enum Command {
     Revoke(RevokeOptions),
     /// Make credential files valid for ten years from now
     ///
-    /// Run it on the machine that has the file. It needs no other credential. A running server or mount uses the
+    /// Run it on the host that has the file. It needs no other credential. A running server or mount uses the
     /// renewed file within seconds.
     Renew(RenewOptions),
-    /// Create another administrator's credential, on the machine of a namespace server
+    /// Create another administrator's credential, on the host of a namespace server
     NewAdmin(NewAdminOptions),
 }
 

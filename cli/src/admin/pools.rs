@@ -29,7 +29,7 @@ pub enum Command {
     Create(CreateOptions),
     /// Show each pool's space, and how many more failures it survives
     List(ClusterOptions),
-    /// Change a pool's copies, disk class or limit for one machine; its data moves in the background
+    /// Change a pool's copies, disk class or limit for one host; its data moves in the background
     Set(SetOptions),
     /// Remove a pool that no class and no file uses
     Remove {
@@ -47,13 +47,13 @@ pub enum Command {
 pub struct CreateOptions {
     /// The name of the new pool
     name: String,
-    /// Keep this many copies, 1 to 3, on different machines
+    /// Keep this many copies, 1 to 3, on different hosts
     #[arg(long, value_name = "N")]
     copies: Option<u8>,
     /// Store K pieces of data with M of parity, such as 4+2, which survives the loss of any M; K is 2 to 16, and M 1 to 4
     #[arg(long, value_name = "K+M")]
     code: Option<Code>,
-    /// With --code: the most pieces of a stripe on one machine, up to M [default: 1]
+    /// With --code: the most pieces of a stripe on one host, up to M [default: 1]
     #[arg(long, value_name = "N", conflicts_with = "copies")]
     per_host: Option<u8>,
     /// Use only the bricks of this disk class [default: any]
@@ -72,7 +72,7 @@ pub struct SetOptions {
     /// Keep this many copies, 1 to 3; the code of a pool cannot change
     #[arg(long, value_name = "N")]
     copies: Option<u8>,
-    /// For a code: the most pieces of a stripe on one machine
+    /// For a code: the most pieces of a stripe on one host
     #[arg(long, value_name = "N")]
     per_host: Option<u8>,
     /// Use only the bricks of this disk class, or any

@@ -17,7 +17,7 @@ use crate::term::show::Table;
 pub enum Command {
     /// List all mounts with the time of their last heartbeat
     List(ClusterOptions),
-    /// End the session of a failed machine's mount now, without waiting for another client to need its locks
+    /// End the session of a failed host's mount now, without waiting for another client to need its locks
     ///
     /// This releases its locks, and frees the deleted files that it had open. Its unflushed data is lost. A mount that
     /// is still running opens a new session, and its programs that held locks get errors when they write.

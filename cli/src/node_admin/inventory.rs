@@ -39,7 +39,7 @@ struct Extras {
     bmc: Option<OrNone<List<Bmc>>>,
     /// Let the next installation erase foreign data, or replace the node's missing disk
     ///
-    /// On a machine with several disks, --disk must have the disk's serial number or WWN. `node show` has them, with the
+    /// On a host with several disks, --disk must have the disk's serial number or WWN. `node show` has them, with the
     /// sizes, once the installer has stopped.
     #[arg(long)]
     wipe: bool,

@@ -43,9 +43,9 @@ enum Command {
         /// Groups, nodes and ranges such as 'n[01-64]', with commas between them [default: all]
         nodes: Option<String>,
     },
-    /// Show the machines that have asked a boot server for an address, and are no nodes
+    /// Show the hosts that have asked a boot server for an address, and are no nodes
     ///
-    /// They are in the order of their first requests. The client is bios or uefi if the machine has tried to boot.
+    /// They are in the order of their first requests. The client is bios or uefi if the host has tried to boot.
     Unknown {
         /// Empty the list
         #[arg(long)]

@@ -42,7 +42,7 @@ enum Command {
 #[derive(Debug, Args)]
 struct AddOptions {
     name: AccountName,
-    /// The numeric user id [default: the user's on this machine, or else the next free one from 2000]
+    /// The numeric user id [default: the user's on this host, or else the next free one from 2000]
     #[arg(long, value_name = "N")]
     uid: Option<u32>,
     /// The primary group and the access list; both are created if they are new [default: users]

@@ -43,7 +43,7 @@ pub struct Options {
 /// The subcommands of `brickyard brick`.
 #[derive(Debug, Clone, Subcommand)]
 pub enum Command {
-    /// Format directories on this machine as bricks and join them to the cluster, then exit; run it before starting the
+    /// Format directories on this host as bricks and join them to the cluster, then exit; run it before starting the
     /// service
     #[command(mut_arg("join", |join| join.required(true)))]
     Add(Bricks),
@@ -58,7 +58,7 @@ pub struct Bricks {
     /// Directory of a brick, ideally on its own disk; repeat it for several
     #[arg(long = "dir", value_name = "DIR", required = true)]
     pub dirs: Vec<PathBuf>,
-    /// Address and port at which other machines reach this one; saved for later starts
+    /// Address and port at which other hosts reach this one; saved for later starts
     #[arg(long, value_name = "ADDR:PORT", value_parser = listen_address)]
     pub listen: Option<SocketAddr>,
     /// Addresses of the namespace servers; formats empty directories as new bricks; saved for later starts
@@ -74,7 +74,7 @@ pub struct Bricks {
     /// with an I/O error
     #[arg(long, requires = "replace", value_name = "POOL,...", num_args = 0.., require_equals = true, value_delimiter = ',')]
     pub lose_data: Option<Vec<String>>,
-    /// Name of the machine; replicas are placed on different machines [default: the host name]; saved for later starts
+    /// Name of the host; replicas are placed on different hosts [default: the host name]; saved for later starts
     #[arg(long, value_name = "NAME", value_parser = host_name)]
     pub host: Option<String>,
     /// Disk class of the bricks that this creates, such as ssd or hdd; `brickyard brick set-class` changes it later

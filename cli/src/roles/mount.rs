@@ -34,25 +34,25 @@ pub const USAGE: &str = "usage: mount.brickyard ADDR[,ADDR...]:/[DIR] MNT [-f] [
   -o ro             read-only; also: rw, noatime, nodiratime, nosuid, nodev, noexec, sync, nosymfollow, allow_other,
                     noallow_other
   -o dirsync        make each create, rename and unlink durable before it returns, so that it survives a crash of
-                    this machine without fsync; they take several times as long. Implied by sync. Use it for NFS
+                    this host without fsync; they take several times as long. Implied by sync. Use it for NFS
                     exports and mail servers [default: nodirsync]
   -o remount        change the options of an existing mount; only ro, rw, noatime, nodiratime, nosuid, nodev,
                     noexec, sync and nosymfollow can change
   -o log=FILE       log file of a background mount [default: /var/log/brickyard/MNT.log]
   -o loglevel=LEVEL error, warn, info, debug, trace or a filter [default: info]
   -o wait=SECONDS   how long to wait for the namespace and for serving bricks [default: 60]
-  -o class=CLASS    how soon this mount's locks expire when the machine fails or is partitioned: standard (12 s),
-                    or ha (5 s) for services that another machine takes over [default: standard]
+  -o class=CLASS    how soon this mount's locks expire when the host fails or is partitioned: standard (12 s),
+                    or ha (5 s) for services that another host takes over [default: standard]
   -o streams=N      bypass the page cache for up to N files of 64 MiB or more that one program has open read-only.
                     This saves CPU time for a single sequential read. Data that is read twice may be fetched twice,
-                    and io_uring and aio see an append by another machine only after a stat [default: 0]
+                    and io_uring and aio see an append by another host only after a stat [default: 0]
   -o bufferdirect   let an O_DIRECT write return when the mount has buffered it, as other writes do. A crash of this
-                    machine can then lose it unless fsync has followed [default: nobufferdirect]
+                    host can then lose it unless fsync has followed [default: nobufferdirect]
   -o bindroot       let the kernel cache the ACL of the mount's root, which saves users a request for each absolute
                     path. The mount table then shows a bind mount. It needs root [default: nobindroot]
   -o threads=N      the most threads that read the kernel's requests, from 1 to 1024 [default: one per core]
   -o metrics=ADDR   serve metrics for Prometheus
-  -o host=NAME      name of this machine [default: the host name]";
+  -o host=NAME      name of this host [default: the host name]";
 
 /// The environment variable for a token. Unlike the command line, it is hidden from other users.
 pub const TOKEN_VARIABLE: &str = "BRICKYARD_TOKEN";

@@ -19,13 +19,13 @@ pub struct InitOptions {
     /// Empty or new directory for the cluster's metadata and certificate authority; back it up
     #[arg(long, value_name = "DIR")]
     pub dir: PathBuf,
-    /// Address and port at which other machines reach this one
+    /// Address and port at which other hosts reach this one
     #[arg(long, value_name = "ADDR:PORT", value_parser = listen_address)]
     pub listen: SocketAddr,
     /// Number of replicas of the file data
     #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..=3))]
     pub replicas: u8,
-    /// Number of bricks that must join before the cluster stores data [default: one per replica, on different machines]
+    /// Number of bricks that must join before the cluster stores data [default: one per replica, on different hosts]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub bricks: Option<u32>,
 }
@@ -56,7 +56,7 @@ fn cache_size(text: &str) -> Result<usize, String> {
 /// The subcommands of `brickyard namespace`.
 #[derive(Debug, Clone, Subcommand)]
 pub enum Command {
-    /// Create another namespace server in a directory on this machine, then exit; run it before starting the service
+    /// Create another namespace server in a directory on this host, then exit; run it before starting the service
     ///
     /// At its first start, the server copies the state from the others and becomes a voter. Until then it is not
     /// listed, and does not count towards the quorum.
@@ -78,7 +78,7 @@ pub struct ServerOptions {
     /// The server's directory, from `brickyard init`; with --join, an empty or new one
     #[arg(long, value_name = "DIR", required = true)]
     pub dir: Option<PathBuf>,
-    /// Address and port at which other machines reach this one; needed only at the first start
+    /// Address and port at which other hosts reach this one; needed only at the first start
     #[arg(long, value_name = "ADDR:PORT", value_parser = listen_address)]
     pub listen: Option<SocketAddr>,
     /// Addresses of the namespace servers to join; needed only at the first start
@@ -104,7 +104,7 @@ pub struct MoveOptions {
     /// The server's directory
     #[arg(long, value_name = "DIR")]
     pub dir: PathBuf,
-    /// Its new address and port; the machine need not have that address yet
+    /// Its new address and port; the host need not have that address yet
     #[arg(long, value_name = "ADDR:PORT", value_parser = listen_address)]
     pub listen: SocketAddr,
 }

@@ -26,7 +26,7 @@ pub struct MasterOptions {
     /// Control directory on the mount: MNT/.cluster; created if it does not exist
     #[arg(long, value_name = "DIR", required = true)]
     pub root: Option<PathBuf>,
-    /// This machine's name in the cluster [default: its host name]
+    /// This host's name in the cluster [default: its host name]
     #[arg(long, value_name = "NAME")]
     pub host: Option<String>,
     /// The address for metrics.

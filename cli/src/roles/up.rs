@@ -63,7 +63,7 @@ pub struct UpOptions {
     /// it for several bricks
     #[arg(long, value_name = "BRICK")]
     pub replace: Vec<u32>,
-    /// Let other machines mount the cluster with mount.brickyard; without it the local mount is the only one, and
+    /// Let other hosts mount the cluster with mount.brickyard; without it the local mount is the only one, and
     /// its kernel caches without renewing leases
     #[arg(long)]
     pub shared: bool,

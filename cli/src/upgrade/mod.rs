@@ -22,11 +22,11 @@ pub enum Command {
     Status(status::Options),
     /// Install this program on the nodes, and replace their processes in a safe order
     ///
-    /// The namespace servers restart first, then the bricks, one machine at a time. Then the mounts hand over, and the
+    /// The namespace servers restart first, then the bricks, one host at a time. Then the mounts hand over, and the
     /// masters, agents and node daemons restart. The command stops at the first failure, and skips what is done when you run
     /// it again. It refuses a cluster whose version is older than that of the previous release.
     Run(run::Options),
-    /// Replace the process of a mount on this machine with the installed program
+    /// Replace the process of a mount on this host with the installed program
     ///
     /// Programs keep their open files, mappings, locks, guards and watches, and only wait for a moment. The mount runs the
     /// program at the path from which it was started. Only root and the user who mounted it may ask. Exits with 1 if the old

@@ -17,9 +17,9 @@ use crate::term::show::plain;
 /// Options of `brickyard vm cp`.
 #[derive(Debug, Args)]
 pub struct Options {
-    /// A file or a directory: PATH on this machine, or VM:PATH
+    /// A file or a directory: PATH on this host, or VM:PATH
     source: OsString,
-    /// The copy's path, or an existing directory to put it in: VM:PATH, or PATH on this machine
+    /// The copy's path, or an existing directory to put it in: VM:PATH, or PATH on this host
     destination: OsString,
     /// How long the guest may take to boot
     #[arg(long, value_name = "TIME", default_value = "5m", value_parser = units::parse_nonzero_seconds)]

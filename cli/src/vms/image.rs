@@ -29,7 +29,7 @@ pub struct Options {
 enum Command {
     /// Build the next version of a system image for nodes, with this program in it
     ///
-    /// It is made from Debian's packages, with this machine's release and package sources, or from a reference system.
+    /// It is made from Debian's packages, with this host's release and package sources, or from a reference system.
     Build {
         /// Such as compute; the images are called compute-1, compute-2 and so on
         name: ImageName,

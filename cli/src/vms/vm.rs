@@ -48,9 +48,9 @@ enum Command {
     Show { name: String },
     /// Connect this terminal to a guest's serial console; Ctrl-] disconnects
     Console { name: String },
-    /// Offer a guest's screen by VNC on this machine's loopback, until Ctrl-C
+    /// Offer a guest's screen by VNC on this host's loopback, until Ctrl-C
     ///
-    /// Only your own processes can connect, and they need no password. From another machine, forward the port with ssh -L.
+    /// Only your own processes can connect, and they need no password. From another host, forward the port with ssh -L.
     Display {
         name: String,
         /// The TCP port [default: the first free one from 5900]

@@ -36,7 +36,7 @@ pub struct DrainOptions {
     /// Cancel the drain
     #[arg(long)]
     pub undo: bool,
-    /// Drain the brick even if its data then survives the loss of fewer machines
+    /// Drain the brick even if its data then survives the loss of fewer hosts
     #[arg(long, conflicts_with = "undo")]
     pub force: bool,
     /// Show the progress until the brick is empty; fail if no other brick can take the remaining chains

@@ -29,7 +29,7 @@ use crate::term::show::{self, Table};
 pub enum Command {
     /// Take a snapshot of a volume (root and the volume's owner)
     ///
-    /// It has every write that had returned on any machine. Programs that write in the volume wait until their buffered
+    /// It has every write that had returned on any host. Programs that write in the volume wait until their buffered
     /// data is stored. The command prints the snapshot's path. It refuses the target of a mirror whose run is unfinished.
     Create {
         /// The volume
