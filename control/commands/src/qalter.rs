@@ -66,6 +66,14 @@ fn alter(changes: &mut Changes, job: JobId, options: &Options, overrides: &Overr
     if new.slurm.is_some() && options.stderr.is_some() && options.join.is_none() {
         new.overrides.get_or_insert_default().join = Some(false);
     }
+    // `-l` replaces the requests that these options have made.
+    if let Some(slurm) = new.slurm.as_mut().filter(|_| !options.hard.is_empty()) {
+        let texts = [&mut slurm.gres, &mut slurm.licenses, &mut slurm.nodelist, &mut slurm.exclude];
+        texts.into_iter().for_each(String::clear);
+        if new.request.any_of.is_none() {
+            slurm.features.clear();
+        }
+    }
     let mut checked = request::apply(options, &mut new, &view.settings, Some(&view.queue));
     // A job whose queue has been removed can still be held or renamed.
     let owner = users::by_uid(new.uid)?.filter(|_| checked.is_ok() && new.request != old.request);

@@ -29,6 +29,8 @@ pub const FROM_ZERO: &str = "-t 0";
 
 /// In the category, comes before the limit that has ended the run. Grid Engine's line has no field for that.
 const ENDED_BY: &str = "-ended_by ";
+/// Stands in the place of that limit for a run that has made room for another job.
+const PREEMPTION: &str = "preemption";
 /// The unit of the fields `mem` and `io`.
 pub const GIB: f64 = (1u64 << 30) as f64;
 
@@ -42,7 +44,7 @@ pub fn split_category(category: &str) -> (&str, Option<&str>) {
 fn category(settings: &Settings, new: &NewJob, exit: &Exit) -> String {
     let request = &new.request;
     let options = [
-        exit.limit().map(|limit| format!("{ENDED_BY}{limit}")),
+        exit.limit().or(exit.is_preempted().then_some(PREEMPTION)).map(|cause| format!("{ENDED_BY}{cause}")),
         (!request.queues.is_empty()).then(|| format!("-q {}", request.queues.join(","))),
         (!request.hard.is_empty()).then(|| format!("-l {}", settings.show_requests(&request.hard))),
         request.parallel.as_ref().map(|pe| format!("-pe {} {}", pe.name, pe.range())),

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::qos::NORMAL;
 use crate::config::resources::Resource;
+use crate::hardware::Gpu;
 use crate::request::is_default;
 
 /// The name under which [`Share::consumed`] counts reserved memory. No resource can have it.
@@ -27,6 +28,9 @@ pub struct Share {
     /// The numbers of its units, for consumables that have a variable.
     #[serde(skip_serializing_if = "is_default")]
     pub devices: BTreeMap<String, Vec<u32>>,
+    /// The [names](Gpu::name) of its GPUs, in the order of their numbers, if all have one. It needs cluster version 5.
+    #[serde(skip_serializing_if = "is_default")]
+    pub gpu_names: Vec<String>,
     /// The CPUs that the run is bound to, in ascending order. Empty if it is not bound.
     #[serde(skip_serializing_if = "is_default")]
     pub cpus: Vec<u32>,
@@ -44,6 +48,15 @@ impl Share {
     /// The numbers of its GPUs on the host.
     pub fn gpus(&self) -> &[u32] {
         self.devices.get(Resource::GPU).map_or(&[], Vec::as_slice)
+    }
+
+    /// The places of its GPUs in the host's present list, which may have changed since it got them.
+    pub fn gpus_among(&self, known: &[Gpu]) -> Vec<u32> {
+        if self.gpu_names.is_empty() || known.is_empty() {
+            return self.gpus().to_vec();
+        }
+        let is_own = |gpu: &Gpu| self.gpu_names.contains(&gpu.name());
+        (0..).zip(known).filter_map(|(place, gpu)| is_own(gpu).then_some(place)).collect()
     }
 
     /// The memory that is reserved for it.

@@ -14,9 +14,15 @@ impl Settings {
         request.text(name).filter(|_| !self.resources.contains_key(name))
     }
 
+    /// The project whose rules of QOS hold for a job. A job that names none must not escape those of its user's default.
+    pub(crate) fn ruling_project<'a>(&'a self, user: &str, project: Option<&'a str>) -> Option<&'a str> {
+        project.or_else(|| self.users.get(user)?.default_project.as_deref())
+    }
+
     /// The QOS that a user may use in a project. Empty means all.
     pub fn qos_list(&self, user: &str, project: Option<&str>) -> &[String] {
         let of_user = self.users.get(user).map(|user| &user.qos).filter(|list| !list.is_empty());
+        let project = self.ruling_project(user, project);
         let of_project = project.and_then(|name| self.projects.get(name)).map(|project| &project.qos);
         of_user.or(of_project).map_or(&[], Vec::as_slice)
     }
@@ -25,6 +31,7 @@ impl Settings {
     /// [`Settings::qos_list`] has none of these, it is the first of that list.
     pub fn default_qos(&self, user: &str, project: Option<&str>) -> &str {
         let list = self.qos_list(user, project);
+        let project = self.ruling_project(user, project);
         let defaults = [
             self.users.get(user).and_then(|user| user.default_qos.as_deref()),
             project.and_then(|name| self.projects.get(name)?.default_qos.as_deref()),

@@ -118,12 +118,13 @@ impl Scope {
 }
 
 /// The scopes in which a QOS limits a job.
-fn scopes(qos: &Qos, new: &NewJob) -> impl Iterator<Item = (Scope, Limits)> + use<> {
+fn scopes(settings: &Settings, qos: &Qos, new: &NewJob) -> impl Iterator<Item = (Scope, Limits)> + use<> {
     let jobs = qos.per_user.jobs.into_iter().chain(qos.max_jobs_per_user).min();
+    let project = settings.ruling_project(&new.owner, new.request.project.as_deref());
     let all = [
         Some((Scope::Job, qos.per_job)),
         Some((Scope::All, qos.total)),
-        new.request.project.clone().map(|name| (Scope::Project(name), qos.per_project)),
+        project.map(|name| (Scope::Project(name.to_owned()), qos.per_project)),
         Some((Scope::User(new.uid), Limits { jobs, ..qos.per_user })),
     ];
     all.into_iter().flatten().filter(|(_, limits)| *limits != Limits::default())
@@ -178,18 +179,18 @@ impl Tallies {
         let Some(tallies) = self.by_qos.get_mut(allocation.qos_name()) else { return };
         let Some(qos) = settings.qos.get(allocation.qos_name()) else { return };
         let amounts = amounts();
-        for (scope, _) in scopes(qos, new).filter(|(scope, _)| *scope != Scope::Job) {
+        for (scope, _) in scopes(settings, qos, new).filter(|(scope, _)| *scope != Scope::Job) {
             tallies.entry(scope).or_default().add(&amounts);
         }
     }
 
     /// What the limits of its QOS leave for a job.
-    pub fn allowance(&self, qos: &Qos, new: &NewJob) -> Allowance<'_> {
+    pub fn allowance(&self, settings: &Settings, qos: &Qos, new: &NewJob) -> Allowance<'_> {
         let gauge = |(scope, limits): (Scope, Limits)| {
             let used = self.by_qos.get(&qos.name).and_then(|tallies| tallies.get(&scope));
             Gauge { scope, limits, used: used.unwrap_or(&self.nothing) }
         };
-        Allowance(scopes(qos, new).map(gauge).collect())
+        Allowance(scopes(settings, qos, new).map(gauge).collect())
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use nix::sys::signal::Signal;
 use plan::config::machines::Hypervisor;
 use plan::config::queues::QueueConfig;
-use plan::config::resources::{BUILTINS, INFINITY, LIMIT_MEMORY, Value, replaces_login_limit};
+use plan::config::resources::{BUILTINS, INFINITY, LIMIT_MEMORY, Resource, Value, replaces_login_limit};
 use plan::config::settings::Settings;
 use plan::config::size::Size;
 use plan::hardware::{Gpu, Hardware, Topology, known_gpus};
@@ -162,10 +162,6 @@ impl Grant {
     ) -> Grant {
         let share = allocation.shares.iter().find(|share| share.host == host);
         let pe = allocation.parallel.as_ref().and_then(|name| settings.parallel_environments.get(name));
-        let variable = |(resource, numbers): (&String, &Vec<u32>)| {
-            let numbers: Vec<String> = numbers.iter().map(u32::to_string).collect();
-            Some((settings.resources.get(resource)?.variable.clone()?, numbers.join(",")))
-        };
         let machine = new.request.image().zip(share).map(|(image, share)| JobVm {
             image: image.to_owned(),
             cpus: share.slots,
@@ -182,11 +178,22 @@ impl Grant {
         // The guest has exactly the reserved memory, and QEMU itself needs more.
         limits.retain(|name, _| machine.is_none() || name.ends_with("_rt") || name.ends_with("_cpu"));
         let known = known_gpus(settings.host(host), hardware);
-        let granted = |number: &u32| GrantedGpu {
-            number: *number,
-            gpu: known.get(*number as usize).cloned().unwrap_or_default(),
+        let granted = |place: u32| {
+            let gpu = known.get(place as usize).cloned().unwrap_or_default();
+            // CUDA counts the driver's GPUs, of which the settings may list only some, or in another order.
+            GrantedGpu { number: gpu.place_among(&hardware.gpus).unwrap_or(place), gpu }
         };
-        let gpus: Vec<GrantedGpu> = share.into_iter().flat_map(Share::gpus).map(granted).collect();
+        let places = share.into_iter().flat_map(|share| share.gpus_among(known));
+        let mut gpus: Vec<GrantedGpu> = places.map(granted).collect();
+        gpus.sort_by_key(|granted| granted.number);
+        let variable = |(resource, numbers): (&String, &Vec<u32>)| {
+            let numbers: Vec<String> = match resource.as_str() {
+                Resource::GPU => gpus.iter().map(|granted| granted.number.to_string()).collect(),
+                _ => numbers.iter().map(u32::to_string).collect(),
+            };
+            Some((settings.resources.get(resource)?.variable.clone()?, numbers.join(",")))
+        };
+        let variables = share.into_iter().flat_map(|share| &share.devices).filter_map(variable).collect();
         let cpus = share.map(|share| share.cpus.clone()).unwrap_or_default();
         let binding = new.request.cores.binding.as_ref().filter(|_| !cpus.is_empty()).map(|binding| {
             let in_host_file = allocation.shares.iter().filter(|_| binding.mode == BindingMode::Pe);
@@ -212,7 +219,11 @@ impl Grant {
             },
             binding,
             cpus,
-            denied_devices: if settings.policy.confine_gpus { other_files(known, &gpus) } else { Vec::new() },
+            denied_devices: if settings.policy.confine_gpus {
+                other_files(known, &hardware.gpus, &gpus)
+            } else {
+                Vec::new()
+            },
             gpus,
             gpus_on_hosts: for_steps
                 .iter()
@@ -227,7 +238,7 @@ impl Grant {
             hosts: allocation.shares.iter().map(|share| (share.host.clone(), share.slots)).collect(),
             parallel: allocation.parallel.clone(),
             limits,
-            variables: share.into_iter().flat_map(|share| &share.devices).filter_map(variable).collect(),
+            variables,
             before: queue.prolog.iter().chain(pe.and_then(|pe| pe.start.as_ref())).cloned().collect(),
             after: pe.and_then(|pe| pe.stop.as_ref()).into_iter().chain(&queue.epilog).cloned().collect(),
             nice: queue.nice,
@@ -282,8 +293,11 @@ fn amount(name: &str, value: &Value) -> Option<u64> {
 }
 
 /// The device files that none of a run's own GPUs has.
-fn other_files(known: &[Gpu], own: &[GrantedGpu]) -> Vec<String> {
-    let all: BTreeSet<&String> = known.iter().flat_map(|gpu| &gpu.files).collect();
+fn other_files(known: &[Gpu], found: &[Gpu], own: &[GrantedGpu]) -> Vec<String> {
+    // A GPU that the settings name by a link, or by no file, may be any of those that the agent has found.
+    let are_all_found = own.iter().all(|own| own.gpu.place_among(found).is_some());
+    let gpus = known.iter().chain(found.iter().filter(|_| are_all_found));
+    let all: BTreeSet<&String> = gpus.flat_map(|gpu| &gpu.files).collect();
     all.into_iter().filter(|file| !own.iter().any(|own| own.gpu.files.contains(file))).cloned().collect()
 }
 
@@ -365,6 +379,22 @@ mod tests {
         );
         assert_eq!(grant.denied_devices, ["/dev/cap1", "/dev/card1"]);
         assert_eq!(granted("", "h=a").denied_devices.len(), 4);
+    }
+
+    #[test]
+    fn a_listed_gpu_has_the_drivers_number_and_unlisted_ones_are_denied() {
+        let hosts = "[[host]]\nname = 'a'\ngpus = [{ files = ['/dev/g2'] }, { files = ['/dev/g1'] }]";
+        let mut bench = Bench::with_hosts(&[("hosts.toml", hosts)], &[("a", 4)]);
+        let found = |number| Gpu { files: vec![format!("/dev/g{number}")], ..Gpu::default() };
+        bench.hosts.get_mut("a").unwrap().hardware.gpus = (0..3).map(found).collect();
+        bench.ask(0, "--gres=1");
+        let key = bench.dispatch()[0];
+        let (job, run) = bench.queue.live(key).unwrap();
+        let settings = &bench.settings;
+        let hardware = &bench.hosts["a"].hardware;
+        let grant = Grant::new(settings, &settings.queues[0], &job.new, &run.allocation, "a", hardware);
+        assert_eq!(grant.variables["CUDA_VISIBLE_DEVICES"], "2");
+        assert_eq!(grant.denied_devices, ["/dev/g0", "/dev/g1"]);
     }
 
     #[test]

@@ -161,6 +161,13 @@ fn a_job_without_a_partition_gets_the_default() {
 fn a_job_that_needs_more_hosts_is_refused() {
     let c = Cluster::running(2);
     submit(&c, "--nodelist node1 -n 2 -W", "true");
+    let held = submit(&c, "--nodelist node1 -H", "true").to_string();
+    eventually("qalter finds the job", || {
+        (c.say(&["qalter", "-l", "h_rt=60", &held]).code == 0).then_some(())
+    });
+    eventually("the list of nodes is gone", || {
+        c.say(&["scontrol", "show", "job", &held]).out.contains("ReqNodeList=(null)").then_some(())
+    });
     let said = c.say(&["sbatch", "--nodelist", "node1", "-n", "3", "--wrap", "true"]);
     assert!(said.code == 1 && said.err.starts_with("sbatch: error: --nodelist"), "{said:?}");
 }

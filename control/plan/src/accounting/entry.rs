@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{FIELDS, FROM_ZERO, split_category};
+use super::{FIELDS, FROM_ZERO, PREEMPTION, split_category};
 use crate::allocation::Share;
 use crate::config::qos::NORMAL;
 use crate::config::resources::LIMIT_MEMORY;
@@ -257,13 +257,14 @@ impl Entry {
         let field = |number: usize| fields[number - 1];
         let amount = |number: usize| field(number).parse::<f64>().unwrap_or(0.0);
         let (code, exit_status): (u32, i32) = (field(12).parse().ok()?, field(13).parse().ok()?);
-        let limit = split_category(field(40)).1.map(str::to_owned);
+        let cause = split_category(field(40)).1;
+        let is_preempted = cause == Some(PREEMPTION);
         let end = TaskEnd {
             exit_status,
             failed: code,
             verdict: verdict_of(code, exit_status),
-            limit,
-            is_preempted: false,
+            limit: cause.filter(|_| !is_preempted).map(str::to_owned),
+            is_preempted,
         };
         let task = field(36).parse::<u64>().ok().filter(|task| *task > 0 || field(40).ends_with(FROM_ZERO));
         let is_signal = exit_status > 128 && !matches!(code, 0 | failed::EPILOG | failed::NO_STATUS);
@@ -390,8 +391,8 @@ mod tests {
             ("--qos=low", true, evicted.clone(), Verdict::Requeued, State::Preempted),
             ("--qos=low", true, exited.clone(), Verdict::Requeued, State::Preempted),
             ("--qos=low", false, evicted.clone(), Verdict::Deleted, State::Preempted),
-            ("qos=low", true, evicted.clone(), Verdict::Requeued, State::Requeued),
-            ("qos=low", false, evicted.clone(), Verdict::Deleted, State::Failed),
+            ("qos=low", true, evicted.clone(), Verdict::Requeued, State::Preempted),
+            ("qos=low", false, evicted.clone(), Verdict::Deleted, State::Preempted),
             ("qos=low", true, exited, Verdict::Done, State::Completed),
         ] {
             let mut bench = Bench::with_hosts(&[("users.toml", users)], &[("a", 1)]);

@@ -26,6 +26,21 @@ pub struct Gpu {
 }
 
 impl Gpu {
+    /// What tells it from the other GPUs of its host. Empty if it has neither a UUID nor files.
+    pub fn name(&self) -> String {
+        if self.uuid.is_empty() { self.files.join(",") } else { self.uuid.clone() }
+    }
+
+    /// Its place in a list that has the same device.
+    pub fn place_among(&self, gpus: &[Gpu]) -> Option<u32> {
+        // A whole card may be listed without the UUID that the agent finds.
+        let is_same = |other: &Gpu| match self.uuid.is_empty() || other.uuid.is_empty() {
+            true => !self.files.is_empty() && self.files == other.files,
+            false => self.uuid == other.uuid,
+        };
+        (0..).zip(gpus).find_map(|(place, other)| is_same(other).then_some(place))
+    }
+
     /// Whether it has the type of a request. The whole name must be the same, in any case.
     pub fn is_of_kind(&self, kind: &str) -> bool {
         self.kind.eq_ignore_ascii_case(kind)

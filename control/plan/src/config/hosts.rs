@@ -89,7 +89,10 @@ impl HostConfig {
         if gpus.len() > GPUS_MAX {
             return Err(format!("it has more than {GPUS_MAX} GPUs"));
         }
-        for gpu in gpus {
+        for (place, gpu) in (0..).zip(gpus) {
+            if gpu.place_among(gpus).is_some_and(|first| first != place) {
+                return Err(format!("it lists the GPU {} twice", gpu.name()));
+            }
             if !gpu.kind.is_empty() && !is_gpu_kind(&gpu.kind) {
                 return Err(format!("{:?} is not a type of GPU", gpu.kind));
             }

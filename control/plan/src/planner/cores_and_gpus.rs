@@ -98,6 +98,29 @@ fn a_later_job_leaves_the_reserved_type_of_gpu_alone() {
 }
 
 #[test]
+fn a_job_keeps_its_gpu_when_the_list_changes() {
+    let list = |files: &str| {
+        let gpus = Vec::from_iter(files.chars().map(|file| format!("{{ files = ['/{file}'] }}")));
+        format!("[[host]]\nname = 'a'\ngpus = [{}]", gpus.join(","))
+    };
+    // The job that stays has `y`.
+    for (changed, free) in [("yz", "/z"), ("yx", "/x"), ("wxy", "/w /x"), ("xz", "/x")] {
+        let mut bench = cluster(&[("hosts.toml", &list("xy"))], &[""]);
+        bench.ask(0, "--gres=1");
+        bench.ask(0, "--gres=1");
+        let first = bench.dispatch()[0];
+        bench.end(first, 0);
+        bench.settings = crate::config::testing::parse(&[("hosts.toml", &list(changed))]).unwrap();
+        (0..3).for_each(|_| _ = bench.ask(0, "--gres=1"));
+        let started = bench.dispatch();
+        let names = started
+            .iter()
+            .map(|key| bench.queue.live(*key).unwrap().1.allocation.shares[0].gpu_names.concat());
+        assert_eq!(Vec::from_iter(names).join(" "), free, "{changed}");
+    }
+}
+
+#[test]
 fn no_job_starts_where_it_could_open_unknown_gpus() {
     let confined = ("scheduler.toml", "confine_gpus = true");
     let listed = ("hosts.toml", "[[host]]\nname = 'a'\ngpus = [{ files = ['/dev/x'] }]");

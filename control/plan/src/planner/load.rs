@@ -48,7 +48,7 @@ impl Holding {
                 instance,
                 slots: share.slots,
                 amounts: amounts.collect(),
-                units: Units::of(share),
+                units: Units::of(share, site.map_or(&[][..], |site| cluster.sites[site].gpus)),
                 yields,
             }
         });

@@ -185,7 +185,11 @@ pub(super) fn place(cluster: &Cluster<'_>, need: &Need<'_>, bounds: &Bounds<'_>)
 
 fn allowance<'a>(need: &Need<'_>, bounds: &Bounds<'a>) -> Allowance<'a> {
     let qos = need.terms.qos;
-    if has_limits(qos) { bounds.quota.qos.allowance(qos, bounds.new) } else { Allowance::default() }
+    if has_limits(qos) {
+        bounds.quota.qos.allowance(bounds.quota.settings, qos, bounds.new)
+    } else {
+        Allowance::default()
+    }
 }
 
 /// The limit of its QOS that keeps a job from starting, in Slurm's word.

@@ -55,6 +55,7 @@ fn a_higher_qos_goes_first_also_among_the_jobs_of_one_user() {
 #[test]
 fn a_qos_is_only_for_those_who_may_use_it() {
     let users = "[[access_list]]\nname = 'few'\nentries = ['u1']\n[[project]]\nname = 'p'\nqos = ['lab']\n\
+        [[user]]\nname = 'u3'\ndefault_project = 'p'\n\
         [[user]]\nname = 'u2'\nqos = ['short']\n[[qos]]\nname = 'vip'\nuser_lists = ['few']\n[[qos]]\nname = 'lab'\nprojects = ['p']\n\
         [[qos]]\nname = 'short'\nmax_wall = '60s'\ndeny_on_limit = true\nmax_submit_per_user = 1";
     let mut bench = Bench::with_hosts(&[("users.toml", users)], &[("a", 4)]);
@@ -67,6 +68,7 @@ fn a_qos_is_only_for_those_who_may_use_it() {
         (0, "-P=p", None),
         (0, "-P=p qos=normal", closed("normal")),
         (2, "qos=normal", closed("normal")),
+        (3, "qos=normal", closed("normal")),
         (2, "h_rt=61", Some(Subject::QosLimit("QOSMaxWallDurationPerJobLimit"))),
         (1, "qos=normal --qos=vip", Some(Subject::Other("qos".into()))),
     ] {
@@ -193,6 +195,7 @@ fn only_its_own_jobs_run_in_a_reservation() {
     let [_, long, _, own, foreign] = jobs.map(|(user, asks)| bench.ask(user, asks));
     assert_eq!(started(&mut bench), [1]);
     assert_eq!(waiting(&bench, long).reason, "ReqNodeNotAvail, May be reserved for other job");
+    assert_eq!(waiting(&bench, long).start_ms, Some(1_800_000));
     assert!(bench.why(long).contains("could not end before the reservation \"course\""));
     assert_eq!(
         waiting(&bench, own),
@@ -242,4 +245,14 @@ fn jobs_that_cannot_start_have_slurms_reasons() {
         );
     }
     assert_eq!(found[&jobs[6]].hosts, ["a"]);
+}
+
+#[test]
+fn estimates_follow_the_order_of_jobs() {
+    let mut bench = Bench::with_hosts(&[], &[("a", 3)]);
+    bench.ask(0, "-pe=smp:2 h_rt=100");
+    bench.dispatch();
+    let jobs = ["-pe=smp:3 h_rt=20", "-pe=smp:3 h_rt=20", "h_rt=300"].map(|asks| bench.ask(0, asks));
+    let starts = jobs.map(|job| waiting(&bench, job).start_ms);
+    assert_eq!(starts, [1_100_000, 1_120_000, 1_140_000].map(Some));
 }

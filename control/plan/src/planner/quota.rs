@@ -19,7 +19,7 @@ struct OfUser {
 /// What counts against the limits.
 #[derive(Debug)]
 pub(super) struct Quota<'a> {
-    settings: &'a Settings,
+    pub settings: &'a Settings,
     users: BTreeMap<u32, OfUser>,
     environments: BTreeMap<String, u32>,
     /// Those of the resource quota sets.

@@ -11,7 +11,7 @@ use super::cluster::Site;
 use super::cpus::CpuChooser;
 use super::need::Need;
 use crate::Share;
-use crate::hardware::Cpu;
+use crate::hardware::{Cpu, Gpu};
 
 /// The number of owners of each CPU and GPU of a host, by their numbers.
 #[derive(Debug, Clone, Default)]
@@ -32,8 +32,9 @@ pub(super) struct Units {
 }
 
 impl Units {
-    pub fn of(share: &Share) -> Units {
-        Units { cpus: share.cpus.clone(), gpus: share.gpus().to_vec() }
+    /// `known` has the GPUs of the share's host.
+    pub fn of(share: &Share, known: &[Gpu]) -> Units {
+        Units { cpus: share.cpus.clone(), gpus: share.gpus_among(known) }
     }
 
     pub fn is_empty(&self) -> bool {

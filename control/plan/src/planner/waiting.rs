@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::cluster::{Closure, Cluster};
 use super::load::{Load, NEVER};
-use super::need::{Demand, Need, Obstacle};
+use super::need::{Choice, Demand, Need, Obstacle};
 use super::order::Order;
 use super::place::{self, Bounds, closure_in_the_way, place};
 use super::quota::Quota;
@@ -30,6 +30,9 @@ pub struct Waiting {
 const REQUESTS_MAX: usize = 500;
 /// The jobs for which one call estimates a start.
 const ESTIMATES_MAX: usize = 100;
+
+/// Begins the reason of a job whose hosts take no jobs.
+const CLOSED: &str = "ReqNodeNotAvail";
 
 impl Waiting {
     fn because(reason: &'static str) -> Waiting {
@@ -118,6 +121,10 @@ impl<'a> Inquiry<'a> {
     fn new(cluster: &'a Cluster<'a>, opened: &'a Cluster<'a>) -> Inquiry<'a> {
         let mut pass = Pass::new(cluster);
         pass.run(None);
+        // The pass reserves for only the first job of each request. The estimates need all, in their order.
+        let is_arriving =
+            |job: JobId| cluster.world.queue.jobs.get(&job).is_some_and(|job| job.preemptions > 0);
+        pass.reservations.retain(|reservation| is_arriving(reservation.job));
         let started = pass.records.iter().filter_map(|record| match record {
             Record::Dispatched { key, .. } => Some(key.job),
             _ => None,
@@ -157,6 +164,8 @@ impl<'a> Inquiry<'a> {
                 .and_then(|name| world.settings.booking(name));
             let start_ms =
                 booking.map(|booking| booking.start.ms).filter(|start_ms| *start_ms > world.now_ms);
+            let start_ms =
+                start_ms.or_else(|| reopening_ms(cluster, need).filter(|_| reason.starts_with(CLOSED)));
             return Waiting { start_ms, ..Waiting::because(reason) };
         }
         let contested = self.contested.len();
@@ -231,6 +240,39 @@ impl<'a> Inquiry<'a> {
     }
 }
 
+/// When enough hosts of a job are past the reservations and maintenance windows in its way. Other jobs do not count.
+fn reopening_ms(cluster: &Cluster<'_>, need: &Need<'_>) -> Option<i64> {
+    let now_ms = cluster.world.now_ms;
+    let of_choice = |choice: &Choice<'_>| {
+        let open_ms = |instance: usize| {
+            let after = |start_ms: &i64| {
+                Some(
+                    match cluster.closure_within(
+                        instance,
+                        *start_ms,
+                        choice.duration_s,
+                        need.terms.booking,
+                    )? {
+                        Closure::Window(window) => window.end.ms,
+                        Closure::Booking(booking) => booking.end.ms,
+                    },
+                )
+            };
+            let state = &cluster.instances[instance].state;
+            std::iter::successors(Some(now_ms), after)
+                .last()
+                .filter(|_| !state.unreachable && !state.disabled)
+        };
+        let mut times = Vec::from_iter(choice.candidates.iter().filter_map(|one| open_ms(one.instance)));
+        times.sort_unstable();
+        times
+            .into_iter()
+            .skip((need.request.least_hosts() as usize).saturating_sub(1))
+            .find(|ms| *ms > now_ms)
+    };
+    need.choices.iter().filter_map(of_choice).min()
+}
+
 /// The reason of a job that would fit if all its hosts took it.
 fn closed_hosts(cluster: &Cluster<'_>, need: &Need<'_>) -> &'static str {
     let is_down = |queue: usize| {
@@ -254,6 +296,6 @@ fn closed_hosts(cluster: &Cluster<'_>, need: &Need<'_>) -> &'static str {
             "ReqNodeNotAvail, May be reserved for other job"
         }
         Some(_) => "ReqNodeNotAvail, Reserved for maintenance",
-        None => "ReqNodeNotAvail",
+        None => CLOSED,
     }
 }

@@ -90,6 +90,11 @@ impl Exit {
     /// Begins the reason for a run that has made room for another job.
     pub const PREEMPTED: &str = "it was preempted by job ";
 
+    /// Whether the run has made room for another job.
+    pub fn is_preempted(&self) -> bool {
+        self.reason.starts_with(Exit::PREEMPTED)
+    }
+
     /// The reason for a run that a limit has ended. `amount` has its unit.
     pub fn exceeded(limit: &str, amount: &str) -> String {
         format!("{EXCEEDED}{limit} of {amount}")

@@ -135,7 +135,7 @@ impl TaskEnd {
     /// What is remembered of the end of a run.
     pub fn new(exit: &Exit, verdict: &Verdict) -> TaskEnd {
         let limit = exit.limit().map(str::to_owned);
-        let is_preempted = exit.reason.starts_with(Exit::PREEMPTED);
+        let is_preempted = exit.is_preempted();
         TaskEnd {
             exit_status: exit.exit_status,
             failed: exit.failed,

@@ -129,7 +129,7 @@ fn socket(cores: &Setting, node: &Node<'_>) -> Option<i64> {
 
 /// The GPUs of a node that have files, up to the count of each entry.
 fn listed_gpus(entries: &mut [Entry], node: &Node<'_>, lines: &[&Record]) -> Array {
-    let mut gpus = Array::new();
+    let mut listed = Vec::new();
     for line in lines {
         let Some(list) = line.take("File Files MultipleFiles") else { continue };
         let kind = line.take("Type").map_or("", |kind| kind.value.as_str());
@@ -161,8 +161,14 @@ fn listed_gpus(entries: &mut [Entry], node: &Node<'_>, lines: &[&Record]) -> Arr
             gpu.extend((!kind.is_empty()).then_some(("type", kind)));
             gpu.insert("files", files.iter().collect());
             gpu.extend(near.map(|near| ("node", near)));
-            gpus.push_formatted(toml_edit::Value::from(gpu).decorated("\n    ", ""));
+            listed.push((files[0].clone(), gpu));
         }
+    }
+    // In the order of the device numbers, which is that of CUDA.
+    listed.sort_by(|(one, _), (other, _)| (one.len(), one).cmp(&(other.len(), other)));
+    let mut gpus = Array::new();
+    for (_, gpu) in listed {
+        gpus.push_formatted(toml_edit::Value::from(gpu).decorated("\n    ", ""));
     }
     gpus.set_trailing("\n");
     gpus.set_trailing_comma(true);

@@ -226,6 +226,18 @@ fn the_sites_settings_are_kept_or_named() {
 }
 
 #[test]
+fn gpus_are_listed_by_their_device_numbers() {
+    let gres = "Name=gpu Type=b File=/dev/nvidia10\nName=gpu Type=a File=/dev/nvidia[8-9]";
+    let site = Site::with(&[("slurm.conf", "NodeName=n Gres=gpu:3"), ("gres.conf", gres)]);
+    assert!(site.import(false).mistakes.is_empty());
+    let gpus = site.settings().host("n").unwrap().gpus.clone().unwrap();
+    assert_eq!(
+        Vec::from_iter(gpus.iter().map(|gpu| gpu.name())),
+        ["/dev/nvidia8", "/dev/nvidia9", "/dev/nvidia10"]
+    );
+}
+
+#[test]
 fn a_mistake_is_named_and_changes_nothing() {
     for (name, text, words) in [
         (

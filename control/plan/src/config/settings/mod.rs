@@ -651,6 +651,12 @@ mod tests {
             (hosts::FILE, "[[host]]\nname = 'n'\ngpus = [{ file = '/dev/x' }]", "unknown field `file`"),
             (hosts::FILE, "[[host]]\nname = 'n'\ngpus = [{ files = ['x'] }]", "absolute path"),
             (
+                hosts::FILE,
+                "[[host]]\nname = 'n'\ngpus = [{ files = ['/x'] }, { files = ['/x'] }]",
+                "/x twice",
+            ),
+            (hosts::FILE, "[[host]]\nname = 'n'\ngpus = [{ uuid = 'a' }, { uuid = 'a' }]", "a twice"),
+            (
                 queues::FILE,
                 "[[queue]]\nname = 'a'\n[[reservation]]\nname = 'r'\nhosts = ['n']\n\
                  start = 2027-03-02T08:00:00Z\nend = 2027-03-01T08:00:00Z",
