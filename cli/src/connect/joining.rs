@@ -210,7 +210,7 @@ async fn redeem(
                     }
                     JoinError::Refused(
                         JoinRejection::Unknown | JoinRejection::Expired | JoinRejection::UsedUp,
-                    ) if role == HOST_ROLE => ": run `brickyard token host` on a server",
+                    ) if role == HOST_ROLE => " and the role `host`, on a server",
                     _ => "",
                 };
                 return Err(anyhow!("cannot join the cluster: {error}{advice}"));
