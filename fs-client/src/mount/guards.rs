@@ -18,6 +18,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Instant;
 
 use rustix::event::{PollFd, PollFlags, Timespec};
+use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags};
 use serde::{Deserialize, Serialize};
@@ -75,10 +76,29 @@ struct ProcessTree {
     reach: Reach,
 }
 
+/// Where a filter forbids `pidfd_open`, the directory in `/proc` stands for the process.
+fn open_process(pid: Pid) -> Result<OwnedFd, Errno> {
+    match rustix::process::pidfd_open(pid, PidfdFlags::empty()) {
+        Err(Errno::NOSYS | Errno::PERM) => open_in_proc(pid),
+        opened => opened,
+    }
+}
+
+fn open_in_proc(pid: Pid) -> Result<OwnedFd, Errno> {
+    let path = format!("/proc/{}", pid.as_raw_nonzero());
+    rustix::fs::open(path, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())
+}
+
+/// A directory always polls as ready. It has entries until its process is reaped.
+fn lives(process: &OwnedFd) -> bool {
+    let mut exited = [PollFd::new(process, PollFlags::IN)];
+    rustix::event::poll(&mut exited, Some(&Timespec::default())) != Ok(1)
+        || rustix::fs::statat(process, "stat", AtFlags::empty()).is_ok()
+}
+
 impl ProcessTree {
     fn head_lives(&self) -> bool {
-        let mut exited = [PollFd::new(&self.head_pidfd, PollFlags::IN)];
-        rustix::event::poll(&mut exited, Some(&Timespec::default())) != Ok(1)
+        lives(&self.head_pidfd)
     }
 
     fn is_head(&self, process: Process) -> bool {
@@ -235,7 +255,7 @@ impl ProcessTrees {
         let reach = Reach::parse(value, head).ok_or(Errno::INVAL)?;
         let guard = client.guard(ino, &[head.pid, head.parent]).map_err(|error| errno(&error))?;
         let pid = Pid::from_raw(head.pid.cast_signed()).ok_or(Errno::SRCH)?;
-        let head_pidfd = rustix::process::pidfd_open(pid, PidfdFlags::empty())?;
+        let head_pidfd = open_process(pid)?;
         let of_users = locked(&self.state).trees.iter().filter(|tree| tree.uid != 0).count();
         if request.uid != 0 && of_users >= MOST_USER_TREES {
             return Err(Errno::NOSPC);
@@ -251,6 +271,23 @@ impl ProcessTrees {
     pub(super) fn lift(&self, thread: u32) -> Result<(), Errno> {
         let caller = Process::of(thread).ok_or(Errno::SRCH)?;
         self.change(|trees| trees.retain(|f| !(f.is_head(caller) && f.guard.has_ended())));
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_process_is_followed_with_and_without_a_pidfd() -> std::io::Result<()> {
+        for open in [open_process, open_in_proc] {
+            let mut child = std::process::Command::new("cat").stdin(std::process::Stdio::piped()).spawn()?;
+            let process = open(Pid::from_child(&child))?;
+            let lived = lives(&process);
+            child.wait()?;
+            assert!(lived && !lives(&process));
+        }
         Ok(())
     }
 }
