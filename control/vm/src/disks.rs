@@ -103,13 +103,25 @@ impl DataDisk {
         if file.metadata().at("stat", &path)?.len() < self.size.bytes() {
             file.set_len(self.size.bytes()).and_then(|()| file.sync_all()).at("grow", &path)?;
         }
-        Ok(())
+        pad(dir, &self.file())
     }
 }
 
 /// Whether a guest can write to the file of this name in its VM's directory.
 pub fn is_disk(name: &str) -> bool {
     name == DISK || name == UEFI_VARS || DataDisk::of_file(name, 0).is_some()
+}
+
+/// Pads a raw disk with zeros to whole pages. QEMU writes with `O_DIRECT` to no other. No guest may be using it.
+pub(crate) fn pad(dir: &UserDir, name: &str) -> Result<()> {
+    let path = dir.path().join(name);
+    let file = dir.file_with(name, OFlags::WRONLY)?;
+    let bytes = file.metadata().at("stat", &path)?.len();
+    let padded = bytes.next_multiple_of(procfs::page_size());
+    if bytes < padded {
+        file.set_len(padded).and_then(|()| file.sync_all()).at("grow", &path)?;
+    }
+    Ok(())
 }
 
 /// Opens all disks in the directory of a VM or a snapshot, each with its name.
@@ -173,6 +185,9 @@ mod tests {
             let bytes = std::fs::read(&path).unwrap();
             assert_eq!((bytes.len(), &bytes[..4]), (2 << 20, &b"kept"[..]));
         }
+        File::options().write(true).open(&path).unwrap().set_len((2 << 20) + 1).unwrap();
+        "a=1M".parse::<DataDisk>().unwrap().prepare(&dir).unwrap();
+        assert_eq!(path.metadata().unwrap().len(), (2 << 20) + procfs::page_size());
     }
 
     #[test]

@@ -11,7 +11,7 @@ use plan::config::machines::{Accelerator, Virtualization};
 use plan::planner::{Fitness, Host};
 
 use crate::image::Firmware;
-use crate::qemu::processor::{EMULATED_LEVEL, Model};
+use crate::qemu::processor::Model;
 use crate::state::{Run, Vm};
 
 /// A migration gets `migration_timeout` for so much memory. At the default, that allows four passes at 1 Gbit/s.
@@ -19,17 +19,39 @@ const BYTES_PER_TIMEOUT: u64 = 16 << 30;
 
 type Hosts = BTreeMap<String, Host>;
 
-/// Whether the machine type `a` is newer than `b`. The types of different distributions cannot be compared.
-fn is_newer(a: &str, b: &str) -> bool {
-    let parse = |name: &str| {
+/// The first machine types of a QEMU that emulates AVX, which is version 7.2.
+const FIRST_WITH_AVX: [&str; 2] = ["pc-q35-7.2", "pc-q35-rhel9.2.0"];
+
+/// A versioned machine type, such as `pc-q35-7.2` or `pc-q35-rhel9.4.0`.
+struct MachineType<'a> {
+    /// `rhel`, or empty for QEMU's own types. A QEMU has only the types of its family.
+    family: &'a str,
+    version: Vec<u32>,
+}
+
+impl MachineType<'_> {
+    fn parse(name: &str) -> Option<MachineType<'_>> {
         let name = name.strip_prefix("pc-q35-")?;
         let (family, version) = name.split_at(name.find(|c: char| c.is_ascii_digit())?);
-        Some((
-            family.to_owned(),
-            version.split('.').map(|part| part.parse().ok()).collect::<Option<Vec<u32>>>()?,
-        ))
-    };
-    parse(a).zip(parse(b)).is_some_and(|(a, b)| a.0 == b.0 && a.1 > b.1)
+        let version = version.split('.').map(|part| part.parse().ok()).collect::<Option<_>>()?;
+        Some(MachineType { family, version })
+    }
+}
+
+/// Whether the machine type `a` is newer than `b`, and of the same family.
+fn is_newer(a: &str, b: &str) -> bool {
+    let both = MachineType::parse(a).zip(MachineType::parse(b));
+    both.is_some_and(|(a, b)| a.family == b.family && a.version > b.version)
+}
+
+fn is_of_other_family(a: &str, b: &str) -> bool {
+    MachineType::parse(a).zip(MachineType::parse(b)).is_some_and(|(a, b)| a.family != b.family)
+}
+
+/// The highest level of x86-64 that a host's QEMU emulates.
+fn emulated_level(host: &Virtualization) -> u8 {
+    let lacks_avx = |newest: &str| FIRST_WITH_AVX.iter().any(|first| is_newer(first, newest));
+    if host.machine.as_deref().is_some_and(lacks_avx) { 2 } else { 3 }
 }
 
 impl Vm {
@@ -59,19 +81,20 @@ impl Vm {
         };
         let has_kvm = accelerator == Accelerator::Kvm;
         let machine = self.run.as_ref().and_then(|run| run.machine.as_deref());
+        let machines = machine.zip(host.machine.as_deref());
         let model = Model::of(self.spec.cpu.as_deref().unwrap_or(&self.hypervisor.cpu));
         match (model, source.filter(|_| has_kvm)) {
             // A guest that has run has its own copy of the firmware.
             _ if self.spec.firmware == Firmware::Uefi && !self.has_run && !host.has_uefi => {
-                Fitness::Unfit("UEFI needs the package ovmf there")
+                Fitness::Unfit("UEFI needs the package ovmf or edk2-ovmf there")
             }
-            _ if machine
-                .zip(host.machine.as_deref())
-                .is_some_and(|(used, newest)| is_newer(used, newest)) =>
-            {
+            _ if machines.is_some_and(|(used, newest)| is_newer(used, newest)) => {
                 Fitness::Unfit("its QEMU is older than the guest's")
             }
-            (Model::Level(level), _) if level > if has_kvm { host.level } else { EMULATED_LEVEL } => {
+            _ if machines.is_some_and(|(used, newest)| is_of_other_family(used, newest)) => {
+                Fitness::Unfit("a guest cannot migrate between Red Hat's QEMU and another")
+            }
+            (Model::Level(level), _) if level > if has_kvm { host.level } else { emulated_level(host) } => {
                 Fitness::Unfit("its processors lack the guest's level of x86-64")
             }
             (Model::Host, Some(source)) if (&source.vendor, &source.model) != (&host.vendor, &host.model) => {
@@ -176,6 +199,24 @@ mod tests {
             assert_eq!(unfit(&vm), expected, "{cpu} on {host}");
             vm.migrate_to(Run::default(), &hosts());
             assert_eq!(vm.incoming.map(|run| (run.accelerator, run.machine)), Some((kept, machine)));
+        }
+    }
+
+    #[test]
+    fn the_machine_type_tells_what_a_hosts_qemu_can_do() {
+        let fits = |vm: &Vm, newest: &str| {
+            let host = Virtualization { machine: Some(format!("pc-q35-{newest}")), ..Virtualization::default() };
+            !matches!(vm.judge(&host, Accelerator::Tcg, None), Fitness::Unfit(_))
+        };
+        let types = ["6.2", "7.2", "10.0", "rhel9.0.0", "rhel9.6.0"];
+        assert_eq!(types.map(|newest| fits(&vm("x86-64-v2"), newest)), [true; 5]);
+        assert_eq!(types.map(|newest| fits(&vm("x86-64-v3"), newest)), [false, true, true, false, true]);
+        for (used, expected) in
+            [("7.2", [false, true, true, false, false]), ("rhel9.4.0", [false, false, false, false, true])]
+        {
+            let run = Run { machine: Some(format!("pc-q35-{used}")), ..Run::default() };
+            let running = Vm { run: Some(run), ..vm("qemu64") };
+            assert_eq!(types.map(|newest| fits(&running, newest)), expected, "{used}");
         }
     }
 

@@ -3,7 +3,7 @@
 set -euo pipefail
 umask 022
 
-base=systemd-sysv,udev,dbus,kmod,e2fsprogs,iproute2,procps,less,fuse3,openssh-server,chrony,nullmailer,ca-certificates
+base=systemd-sysv,udev,dbus,kmod,e2fsprogs,iproute2,nftables,procps,less,fuse3,openssh-server,chrony,nullmailer,ca-certificates
 sources=/etc/apt/sources.list.d/debian.sources
 [ -e $sources ] || sources=/etc/apt/sources.list
 # apt downloads as another user.

@@ -142,6 +142,8 @@ fn a_bad_or_interrupted_import_leaves_nothing() -> Result<()> {
             (&format!("head -c 1M '{disk}' | gzip >bad; {import}"), "it is truncated"),
             (&format!(": >bad; {import}"), "it is empty"),
             (&format!("rm bad; {import}"), "No such file"),
+            ("brickyard image import 'https://example.invalid/d?a&b' --name bad", "curl -fLO 'https:"),
+            ("brickyard image import whole.qcow2 --kernel ftp://example.invalid/k --name bad", "curl -fLO"),
             ("brickyard image import whole.qcow2 --name whole", "exists already"),
             (
                 &format!(

@@ -71,6 +71,27 @@ fn a_released_vm_keeps_its_hardware() -> Result<()> {
     single.finish()
 }
 
+/// A boot sector that prints a line and suspends to RAM. The BIOS boots it again when it wakes.
+const SLEEPER: &str = r"printf '\xba\xf8\x03\xb0@\xee\xb0\n\xee\xba\x04\x06\xb8\x00\x24\xef\xf4\xeb\xfd' >sleeper
+    truncate -s 510 sleeper; printf '\x55\xaa' >>sleeper";
+
+#[test]
+fn a_guest_on_a_disk_of_odd_size_boots_and_wakes_under_red_hats_qemu() -> Result<()> {
+    let single = Single::start()?;
+    let node = &single.node;
+    node.sh(
+        "mkdir /srv/libexec; program=$(command -v qemu-system-x86_64); cp $program /srv/libexec/qemu-kvm
+         mount --bind /srv/libexec /usr/libexec; mount --bind /dev/null $program",
+    )?;
+    node.sh(&format!("{SLEEPER}; truncate -s 1049088 sleeper; brickyard image import sleeper --name sleeper"))?;
+    node.sh("brickyard vm run sleeper --name a --memory 64M --network none")?;
+    node.sh("pgrep --ns $$ --nslist uts -x qemu-kvm")?;
+    node.until("[ $(brickyard vm logs a | grep -ac @) -ge 2 ] && echo woken", "woken")?;
+    node.sh("brickyard vm delete a")?;
+    node.until_nothing_is_left()?;
+    single.finish()
+}
+
 #[test]
 fn only_the_caller_reaches_a_display() -> Result<()> {
     let single = Single::start()?;

@@ -40,7 +40,7 @@ impl Measured {
 fn qemus() -> BTreeMap<i32, Process> {
     // A process may end at any moment.
     let with_supervisor = |process: Process| {
-        let status = process.status().ok().filter(|status| status.name.starts_with("qemu-system"))?;
+        let status = process.status().ok().filter(|status| crate::qemu::is_process_name(&status.name))?;
         Some((Process::new(status.ppid).ok()?.status().ok()?.ppid, process))
     };
     procfs::process::all_processes().into_iter().flatten().flatten().filter_map(with_supervisor).collect()

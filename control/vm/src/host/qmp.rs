@@ -49,8 +49,8 @@ impl Qmp {
         let Some(line) = self.port.line(deadline)? else { return Ok(None) };
         let message: Value = serde_json::from_slice(&line)?;
         match message["event"].as_str() {
-            Some("STOP") => self.events.is_running = false,
-            Some("RESUME") => self.events.is_running = true,
+            Some("STOP" | "SUSPEND") => self.events.is_running = false,
+            Some("RESUME" | "WAKEUP") => self.events.is_running = true,
             Some("SHUTDOWN") => self.events.has_powered_off = message["data"]["guest"] == true,
             Some("MIGRATION") => {
                 self.events.migration = message["data"]["status"].as_str().unwrap_or_default().into()
@@ -92,5 +92,35 @@ impl Qmp {
     /// A command without arguments.
     pub fn order(&mut self, command: &'static str) -> Result<Value> {
         self.call(command, json!({}))
+    }
+
+    /// Lets a guest go on that QEMU has stopped, or that has suspended itself. Returns false if KVM has given up the
+    /// guest, which then cannot go on without a reset.
+    pub fn resume(&mut self) -> Result<bool> {
+        let continued = self.order("cont");
+        match self.order("query-status")?["status"].as_str() {
+            Some("internal-error") => Ok(false),
+            // `cont` does not wake a guest, also not one that was suspended before a pause or a migration.
+            Some("suspended") => self.order("system_wakeup").map(|_| true),
+            _ => continued.map(|_| true),
+        }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::io::Write;
+
+    use super::*;
+
+    #[test]
+    fn only_an_internal_error_of_kvm_is_final() {
+        for (status, expected) in [("internal-error", Some(false)), ("io-error", None), ("inmigrate", None)] {
+            let (mut qmp, mut qemu) = Qmp::new().unwrap();
+            let refusal = json!({ "id": 1, "error": { "desc": "refused" } });
+            writeln!(qemu, "{refusal}\n{}", json!({ "id": 2, "return": { "status": status } })).unwrap();
+            assert_eq!(qmp.resume().ok(), expected, "{status}");
+        }
     }
 }

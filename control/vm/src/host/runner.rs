@@ -19,6 +19,7 @@ use super::pause::Pauser;
 use super::streams::Server;
 use crate::client::session::STREAMS;
 use crate::cluster::members;
+use crate::disks;
 use crate::guest::Guest;
 use crate::image::{DISK, Format, INITRD, KERNEL, UEFI_CODE, UEFI_VARS};
 use crate::messages::{Assignment, Order};
@@ -56,12 +57,15 @@ fn hardware(setup: &Setup, dir: &UserDir) -> Result<Qemu> {
     let mut qemu =
         Qemu::new(vm, (spec.cpus, spec.cpu.as_deref()), spec.memory, machine.as_deref(), hypervisor)?;
     let monitor = qemu.socket(setup.qmp);
-    qemu.args(["-S", "-mon", &format!("chardev={monitor},mode=control")]);
+    qemu.args(["-S", "-qmp", &format!("chardev:{monitor}")]);
     if let Order::Receive(_) = order {
         qemu.args(["-incoming", "defer"]);
     } else {
         // A command that is replacing the disks finishes first.
         let _lock = snapshot::lock(dir)?;
+        if spec.format == Format::Raw {
+            disks::pad(dir, DISK)?;
+        }
         spec.data_disks.iter().try_for_each(|disk| disk.prepare(dir))?;
         let (disk, image) = (Disk::default(), Seed::read(dir, &spec.hostname, cards)?.image()?);
         disk.publish(&dir.path(), seed::FILE, &image, 0o600)?;

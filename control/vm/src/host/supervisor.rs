@@ -225,7 +225,7 @@ impl<'a> Supervisor<'a> {
             Order::Receive(from) => self.receive(from)?,
             _ => self.grow_disk()?,
         }
-        self.qmp.order("cont")?;
+        self.qmp.resume()?;
         self.pauses.begin();
         Ok(())
     }
@@ -257,12 +257,13 @@ impl<'a> Supervisor<'a> {
                 _ => {}
             }
             // QEMU stops the guest at a disk error, which may pass, and after a migration that has failed late.
+            // A desktop also suspends itself when it is idle.
             if !self.qmp.events.is_running
                 && !self.pauses.is_paused
                 && resumed.is_none_or(|at| at.elapsed() >= POLL)
             {
                 resumed = Some(Instant::now());
-                self.try_order("cont");
+                self.resume()?;
                 self.wait(POLL / 5)?;
             }
             if self.pauses.is_paused {
@@ -292,7 +293,16 @@ impl<'a> Supervisor<'a> {
             self.wait(POLL)?;
         }
         self.pauses.is_paused = false;
-        self.try_order("cont");
+        self.resume()
+    }
+
+    /// A refusal of QEMU ends the run only if it is final.
+    fn resume(&mut self) -> Result<(), End> {
+        match self.qmp.resume() {
+            Ok(true) => {}
+            Ok(false) => return Err(End::Failed("KVM has stopped the guest with an internal error".into())),
+            Err(error) => self.warn_once.warn("a command to QEMU has failed", &error),
+        }
         Ok(())
     }
 

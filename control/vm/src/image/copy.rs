@@ -83,3 +83,14 @@ fn write_sparse(to: &File, bytes: &[u8], offset: u64) -> std::io::Result<()> {
     }
     Ok(())
 }
+
+/// Opens a file that a user has named.
+pub(super) fn open_source(path: &Path) -> Result<File> {
+    match (File::open(path), path.to_str().filter(|text| text.contains("://"))) {
+        (Err(_), Some(url)) => refuse(format!(
+            "Brickyard downloads nothing: fetch the file with `curl -fLO {}`, and then give its name",
+            crate::quote(url)
+        )),
+        (opened, _) => opened.at("open", path),
+    }
+}

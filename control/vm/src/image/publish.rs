@@ -10,7 +10,7 @@ use files::user_dir::UserDir;
 use files::{At, Error, Result, disk, refuse, text_file, users};
 
 use super::boot::{self, Firmware, TABLE_BYTES};
-use super::copy::{Progress, copy};
+use super::copy::{Progress, copy, open_source};
 use super::format::{Bytes, Format, Head};
 use super::unpack::{Layer, Unpacked, Unpacker};
 use super::{
@@ -129,7 +129,7 @@ pub fn import(root: &Path, import: &Import, progress: &mut Progress<'_>) -> Resu
     let staging = stage(&Layout::new(root), &import.name)?;
     let mut add = |name: &str, path: &Option<PathBuf>| {
         let Some(path) = path else { return Ok(None) };
-        let (mut from, to) = (File::open(path).at("open", path)?, staging.create(name, READ_ONLY)?);
+        let (mut from, to) = (open_source(path)?, staging.create(name, READ_ONLY)?);
         copy(&mut from, path, Some(&to), progress).map(Some)
     };
     // The small files come first, so that a misspelt name shows at once.

@@ -17,7 +17,7 @@ use files::disk::Disk;
 use files::staging::Staging;
 use files::{At, Error, Result, units};
 
-use super::copy::{Progress, copy, copy_from, interrupted, read_soon};
+use super::copy::{Progress, copy, copy_from, interrupted, open_source, read_soon};
 use super::estimate::Estimator;
 use super::format::Format;
 use super::recognize::{Compression, Content, recognize};
@@ -76,7 +76,7 @@ impl<'a, 'p> Unpacker<'a, 'p> {
 
     pub fn unpack(&mut self) -> Result<Unpacked> {
         let (source, (file, path)) = (&self.import.disk, self.create(READ_ONLY)?);
-        let part = copy(&mut File::open(source).at("open", source)?, source, Some(&file), self.progress)?;
+        let part = copy(&mut open_source(source)?, source, Some(&file), self.progress)?;
         let mut layer = Layer { file, path, part };
         loop {
             let content = match self.import.raw {

@@ -193,7 +193,8 @@ impl Job<'_> {
             qemu.temporary_uefi(image.file(UEFI_CODE)?.zip(image.file(UEFI_VARS)?))?;
         }
         qemu.display();
-        qemu.args(["-no-reboot"]);
+        // Nothing would wake a guest that suspends itself.
+        qemu.args(["-no-reboot", "-global", "ICH9-LPC.disable_s3=1"]);
         let (guest, messages) = (Guest::attach(&mut qemu)?, unnamed_file(self.scratch)?);
         let start = || {
             let ((mut console, far), errors, mut log) =

@@ -428,7 +428,10 @@ fn a_flush_of_nftables_closes_the_gateway() {
     sh("nft flush ruleset");
     assert!(!behind.gets_in(OUTSIDE, UPLINK) && !behind.gets_in(OUTSIDE, ANN));
     sh("echo 0 >/proc/sys/net/ipv4/ip_forward");
+    let settings = "/proc/sys/net/ipv4/conf/by-[bg][rw]*";
+    sh(&format!("for dir in {settings}; do echo 1 >$dir/rp_filter; echo 0 >$dir/arp_ignore; done"));
     nat::repair(behind.local.path(), "h").unwrap();
+    sh(&format!("! grep 0 {settings}/arp_ignore"));
     eventually(|| behind.gets_out(OUTSIDE, 9) && behind.gets_in(OUTSIDE, UPLINK));
 }
 

@@ -48,12 +48,7 @@ pub(super) fn set_up(id: u32, address: Ipv4Addr, overlay: &Overlay) -> Result<()
         run_script("ip", &add)?;
     }
     run_script("tc", &filter::of_gateway(&device, address, &overlay.network))?;
-    // Each of the two devices speaks ARP only for its own address. A guest's packet and its answer take different ones.
-    let settings = [(&bridge, "arp_ignore", 1), (&bridge, "arp_announce", 2), (&device, "arp_ignore", 1)];
-    for (device, key, value) in settings.into_iter().chain([(&device, "rp_filter", 2)]) {
-        let path = Path::new("/proc/sys/net/ipv4/conf").join(device).join(key);
-        std::fs::write(&path, value.to_string()).at("write", &path)?;
-    }
+    set_kernel_settings(id)?;
     let (tunnel, mtu) = (tunnel(id), overlay.network.mtu());
     let mac: String = address.octets().iter().map(|byte| format!(":{byte:02x}")).collect();
     let connect = format!(
@@ -88,7 +83,27 @@ pub(crate) fn repair(local: &Path, host: &str) -> Result<()> {
             );
             set_rules(*id, overlay)?;
         }
+        // A gateway whose devices are still missing gets its settings with them.
+        disk::optional(set_kernel_settings(*id))?;
         enable_forwarding()?;
+    }
+    Ok(())
+}
+
+/// Each of the two devices speaks ARP only for its own address. A guest's packet and its answer take different ones.
+fn set_kernel_settings(id: u32) -> Result<()> {
+    let bridge = bridge(id);
+    let device = device(id);
+    for (device, key, value) in [
+        (&bridge, "arp_ignore", "1"),
+        (&bridge, "arp_announce", "2"),
+        (&device, "arp_ignore", "1"),
+        (&device, "rp_filter", "2"),
+    ] {
+        let path = Path::new("/proc/sys/net/ipv4/conf").join(device).join(key);
+        if std::fs::read_to_string(&path).at("read", &path)?.trim() != value {
+            std::fs::write(&path, value).at("write", &path)?;
+        }
     }
     Ok(())
 }

@@ -40,6 +40,8 @@ pub(crate) use devices::CDROMS_MAX;
 pub use survey::Surveyor;
 
 const PROGRAM: &str = "qemu-system-x86_64";
+/// Red Hat's family has QEMU only here, off the search path.
+const RED_HAT_PROGRAM: &str = "/usr/libexec/qemu-kvm";
 const KVM: &str = "/dev/kvm";
 /// The name of the first disk, for QMP.
 pub(crate) const ROOT_DISK: &str = "root";
@@ -59,7 +61,13 @@ pub(crate) fn search_path() -> OsString {
 fn program() -> Option<PathBuf> {
     let is_program =
         |path: &PathBuf| path.metadata().is_ok_and(|found| found.permissions().mode() & 0o111 != 0);
-    std::env::split_paths(&search_path()).map(|dir| dir.join(PROGRAM)).find(is_program)
+    let search = search_path();
+    std::env::split_paths(&search).map(|dir| dir.join(PROGRAM)).chain([RED_HAT_PROGRAM.into()]).find(is_program)
+}
+
+/// Whether a process of this name is a QEMU. The kernel keeps 15 bytes of a name.
+pub(crate) fn is_process_name(name: &str) -> bool {
+    name.starts_with("qemu-system") || name == "qemu-kvm"
 }
 
 /// Whether this host has QEMU's program.
@@ -93,7 +101,9 @@ pub(crate) struct Qemu {
 
 impl Qemu {
     fn bare(accelerator: &str, user: &str) -> Qemu {
-        let mut qemu = Qemu { args: vec![PROGRAM.into()], fds: Vec::new(), user: user.to_owned() };
+        let is_red_hat = program().is_some_and(|path| path == Path::new(RED_HAT_PROGRAM));
+        let program = if is_red_hat { RED_HAT_PROGRAM } else { PROGRAM };
+        let mut qemu = Qemu { args: vec![program.into()], fds: Vec::new(), user: user.to_owned() };
         qemu.args(["-nodefaults", "-no-user-config", "-display", "none", "-accel", accelerator]);
         qemu.args(["-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=deny"]);
         qemu
@@ -111,6 +121,7 @@ impl Qemu {
         let has_kvm = accelerator::choose(hypervisor.accelerator, &hypervisor.user)?.0 == Accelerator::Kvm;
         let mut qemu = Qemu::bare(if has_kvm { "kvm" } else { "tcg,tb-size=128" }, &hypervisor.user);
         let cpu = cpu.map_or_else(|| hypervisor.cpu.clone(), |model| processor::option(model, has_kvm));
+        let cpu = processor::with_address_bits(cpu, memory);
         qemu.args(["-name", &name.replace(',', ",,"), "-machine", machine.unwrap_or("q35"), "-cpu", &cpu]);
         qemu.args(["-smp", &cpus.to_string(), "-m", &memory.to_string()]);
         qemu.args(["-device", "virtio-serial-pci", "-device", "virtio-rng-pci"]);
@@ -145,7 +156,7 @@ impl Qemu {
     pub fn monitor(&mut self, socket: impl Into<OwnedFd>) -> Result<()> {
         let fd = self.keep(socket)?;
         let device = self.socket(fd);
-        self.args(["-mon", &format!("chardev={device},mode=control")]);
+        self.args(["-qmp", &format!("chardev:{device}")]);
         Ok(())
     }
 

@@ -5,6 +5,7 @@
 
 use files::{Result, refuse};
 use plan::config::ENTRY_MAX;
+use plan::config::size::Size;
 
 /// The features that each level from 2 on adds, by QEMU's names. Level 2 also has AES-GCM, like the default model.
 const LEVELS: [&[&str]; 3] = [
@@ -12,8 +13,10 @@ const LEVELS: [&[&str]; 3] = [
     &["abm", "avx", "avx2", "bmi1", "bmi2", "f16c", "fma", "movbe", "xsave"],
     &["avx512bw", "avx512cd", "avx512dq", "avx512f", "avx512vl"],
 ];
-/// The highest level that TCG emulates.
-pub(crate) const EMULATED_LEVEL: u8 = 3;
+/// The most memory that fits into QEMU's default of 40 address bits, beside the devices and a range that AMD reserves.
+const MEMORY_IN_40_BITS: Size = Size::mib(976 << 10);
+/// What a larger guest needs beyond its memory: for AMD, QEMU moves the memory above 1 TiB, and the devices follow it.
+const OTHER_ADDRESSES: u64 = (1024 + 64) << 30;
 
 /// What the name of a model stands for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -72,6 +75,14 @@ pub(super) fn option(model: &str, has_kvm: bool) -> String {
     }
 }
 
+/// Adds enough address bits for the memory to a value of `-cpu`. A guest that needs no more keeps its processor.
+pub(super) fn with_address_bits(cpu: String, memory: Size) -> String {
+    if memory <= MEMORY_IN_40_BITS || cpu.contains("phys-bits") {
+        return cpu;
+    }
+    format!("{cpu},phys-bits={}", (memory.bytes() + OTHER_ADDRESSES).next_power_of_two().ilog2())
+}
+
 /// The level of a processor with these flags of `/proc/cpuinfo`.
 pub(super) fn level_of(flags: &str) -> u8 {
     let has = |feature: &&str| flags.split_whitespace().any(|flag| flag == feature.replace('.', "_"));
@@ -100,6 +111,14 @@ mod tests {
         assert_eq!(option("x86-64-v2,-aes", false), format!("{default},-aes,enforce"));
         assert_eq!([option("host", true), option("host,-x2apic", false)], ["host", "max,-x2apic"]);
         assert_eq!([option("EPYC", true), option("EPYC", false)], ["EPYC,enforce", "EPYC"]);
+    }
+
+    #[test]
+    fn only_a_large_guest_gets_more_address_bits() {
+        let cpu = |model: &str, gib: u64| with_address_bits(model.into(), Size::mib(gib << 10));
+        let found = [976, 977, 1100, 4096].map(|gib| cpu("qemu64", gib));
+        assert_eq!(found, ["qemu64", "qemu64,phys-bits=42", "qemu64,phys-bits=42", "qemu64,phys-bits=43"]);
+        assert_eq!(cpu("EPYC,phys-bits=48", 4096), "EPYC,phys-bits=48");
     }
 
     #[test]
