@@ -10,7 +10,7 @@ use files::names::check_label;
 use files::units;
 use vm::{Client, GuestPath};
 
-use super::image::with_progress;
+use super::image::{Shown, with_progress_shown};
 use crate::connect::control_directory::ControlOptions;
 use crate::term::show::plain;
 
@@ -24,6 +24,9 @@ pub struct Options {
     /// How long the guest may take to boot
     #[arg(long, value_name = "TIME", default_value = "5m", value_parser = units::parse_nonzero_seconds)]
     timeout: Duration,
+    /// Has no effect: a directory is always copied with its content
+    #[arg(short, short_alias = 'R', long)]
+    recursive: bool,
 }
 
 /// `None` for a path on this machine.
@@ -38,7 +41,7 @@ fn in_guest(word: &OsStr) -> Result<Option<GuestPath>> {
 }
 
 pub(super) fn run(client: &Client, control: &ControlOptions, options: &Options) -> Result<()> {
-    let Options { source, destination, timeout } = options;
+    let Options { source, destination, timeout, recursive: _ } = options;
     let (guest, is_upload) = match (in_guest(source)?, in_guest(destination)?) {
         (None, Some(to)) => (to, true),
         (Some(from), None) => (from, false),
@@ -48,7 +51,7 @@ pub(super) fn run(client: &Client, control: &ControlOptions, options: &Options) 
     };
     // Ctrl-C works as usual until the copy begins.
     client.wait_for_run(&guest.vm, *timeout)?;
-    let copied = with_progress(|progress| match is_upload {
+    let copied = with_progress_shown(Shown::OnTerminal, |progress| match is_upload {
         true => client.copy_in(Path::new(source), &guest, *timeout, progress),
         false => client.copy_out(&guest, Path::new(destination), *timeout, progress),
     })?;

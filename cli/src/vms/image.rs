@@ -110,8 +110,23 @@ enum Command {
     Delete { name: String },
 }
 
+/// Where progress is shown.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Shown {
+    OnTerminal,
+    /// Also in a pipe or a log, once the work has begun.
+    Everywhere,
+}
+
 /// Shows the progress on standard error, and interrupts the work at SIGINT and SIGTERM.
 pub(super) fn with_progress<T, E: Into<anyhow::Error>>(
+    work: impl FnOnce(&mut image::Progress<'_>) -> Result<T, E>,
+) -> Result<T> {
+    with_progress_shown(Shown::Everywhere, work)
+}
+
+pub(super) fn with_progress_shown<T, E: Into<anyhow::Error>>(
+    place: Shown,
     work: impl FnOnce(&mut image::Progress<'_>) -> Result<T, E>,
 ) -> Result<T> {
     let (interrupts, is_terminal) = (files::Interrupts::catch()?, std::io::stderr().is_terminal());
@@ -122,7 +137,7 @@ pub(super) fn with_progress<T, E: Into<anyhow::Error>>(
             // The next file has begun.
             begun = Instant::now();
         }
-        if shown.elapsed() >= every {
+        if shown.elapsed() >= every && (is_terminal || (place == Shown::Everywhere && done > 0)) {
             shown = Instant::now();
             let line = if total < done || total == 0 {
                 units::size(done)

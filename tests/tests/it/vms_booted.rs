@@ -78,7 +78,7 @@ fn input_and_files_pass_into_a_guest_and_back() -> Result<()> {
     ensure!(user("echo kept | { brickyard vm exec a cat; cat; }")? == "kept");
 
     user(
-        "brickyard vm cp tree a:/srv; brickyard vm cp a:/srv/tree back; diff -r --no-dereference tree back",
+        "brickyard vm cp -r tree a:/srv 2>said; [ ! -s said ]; brickyard vm cp a:/srv/tree back; diff -r --no-dereference tree back",
     )?;
     ensure!(
         user("stat -c %a back/noise; brickyard vm exec a stat -c %U.%a /srv/tree/noise")? == "750\nroot.750"
