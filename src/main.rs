@@ -3,9 +3,12 @@
 //! - [`roles`]: the servers and mounts of a cluster, each in its own process
 //! - [`up`]: all of them on one machine
 //! - `processor`: the check for x86-64-v2, before `main`
+//! - `libstdcxx`: the one C++ function that an older libstdc++ lacks
 //!
 //! The crate `cli` has the arguments and all other commands. Optimised code is slow to compile, so little belongs here.
 
+#[allow(unsafe_code)]
+mod libstdcxx;
 #[cfg(all(target_arch = "x86_64", target_feature = "sse4.2"))]
 #[allow(unsafe_code)]
 mod processor;

@@ -44,6 +44,10 @@ const UNITS: [(&str, &str); 9] = dist![
 /// The directory of the one drop-in among them.
 const DROP_INS: &str = "brickyard-agent.service.d";
 const GENERATORS: [(&str, &str); 1] = dist!["systemd" / "brickyard-generator"];
+/// needrestart reads no directory outside of `/etc`.
+const NEEDRESTART_DIR: &str = "/etc/needrestart/conf.d";
+const NEEDRESTART: [(&str, &str); 1] = dist!["needrestart" / "brickyard.conf"];
+const SYSCTLS: [(&str, &str); 1] = dist!["sysctl" / "90-brickyard.conf"];
 /// Files that an administrator copies and edits.
 const EXAMPLES: [(&str, &str); 3] =
     dist!["systemd" / "mnt-brickyard.mount", "prometheus" / "alerts.yml", "grafana" / "brickyard.json"];
@@ -93,9 +97,13 @@ impl Options {
         self.prefix.join("bin/brickyard")
     }
 
+    /// A directory that systemd searches.
+    fn system_lib(&self) -> &'static Path {
+        Path::new(if self.prefix == Path::new("/usr") { "/usr/lib" } else { "/usr/local/lib" })
+    }
+
     fn units(&self) -> PathBuf {
-        Path::new(if self.prefix == Path::new("/usr") { "/usr" } else { "/usr/local" })
-            .join("lib/systemd/system")
+        self.system_lib().join("systemd/system")
     }
 
     /// Where a path of the installed system is now.
@@ -121,10 +129,12 @@ impl Options {
         files.extend(UNITS.map(|(name, text)| (units.join(name), unit(text))));
         let generators = units.with_file_name("system-generators");
         files.extend(GENERATORS.map(|(name, text)| (generators.join(name), Content::Script(text))));
-        files
-            .extend(EXAMPLES.map(|(name, text)| {
-                (prefix.join("share/brickyard").join(name), Content::Bytes(text.into()))
-            }));
+        let mut add_texts = |dir: &Path, texts: &[(&str, &str)]| {
+            files.extend(texts.iter().map(|&(name, text)| (dir.join(name), Content::Bytes(text.into()))));
+        };
+        add_texts(&prefix.join("share/brickyard"), &EXAMPLES);
+        add_texts(&self.system_lib().join("sysctl.d"), &SYSCTLS);
+        add_texts(Path::new(NEEDRESTART_DIR), &NEEDRESTART);
         let manuals = manuals::all(definition)?.into_iter();
         files.extend(manuals.map(|(path, bytes)| (prefix.join("share").join(path), Content::Bytes(bytes))));
         let own = std::env::current_exe().context("cannot find this program")?;

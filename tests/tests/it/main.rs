@@ -92,6 +92,7 @@ mod model_hardware;
 mod monitoring;
 mod moves;
 mod names;
+mod packages;
 mod privileges;
 mod processors;
 mod quotas;
