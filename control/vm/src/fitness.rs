@@ -205,7 +205,8 @@ mod tests {
     #[test]
     fn the_machine_type_tells_what_a_hosts_qemu_can_do() {
         let fits = |vm: &Vm, newest: &str| {
-            let host = Virtualization { machine: Some(format!("pc-q35-{newest}")), ..Virtualization::default() };
+            let host =
+                Virtualization { machine: Some(format!("pc-q35-{newest}")), ..Virtualization::default() };
             !matches!(vm.judge(&host, Accelerator::Tcg, None), Fitness::Unfit(_))
         };
         let types = ["6.2", "7.2", "10.0", "rhel9.0.0", "rhel9.6.0"];

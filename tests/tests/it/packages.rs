@@ -101,7 +101,8 @@ fn a_program_that_needs_more_is_not_packaged() -> Result<()> {
         let source = format!("void {symbol}(void); int main(void) {{ {symbol}(); }}");
         Run::sh(&format!("cc -o program -x c - -l{library}")).cwd(dir).stdin(source).ok()?;
         for script in ["debian/build", "rpm/build"] {
-            let refused = Run::new(dist(script)).args(["program", "out"]).cwd(dir).run()?.exited_with(&[1])?;
+            let refused =
+                Run::new(dist(script)).args(["program", "out"]).cwd(dir).run()?.exited_with(&[1])?;
             ensure!(refused.error_text().contains(expected), "{}", refused.error_text());
         }
     }

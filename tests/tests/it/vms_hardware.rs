@@ -83,7 +83,9 @@ fn a_guest_on_a_disk_of_odd_size_boots_and_wakes_under_red_hats_qemu() -> Result
         "mkdir /srv/libexec; program=$(command -v qemu-system-x86_64); cp $program /srv/libexec/qemu-kvm
          mount --bind /srv/libexec /usr/libexec; mount --bind /dev/null $program",
     )?;
-    node.sh(&format!("{SLEEPER}; truncate -s 1049088 sleeper; brickyard image import sleeper --name sleeper"))?;
+    node.sh(&format!(
+        "{SLEEPER}; truncate -s 1049088 sleeper; brickyard image import sleeper --name sleeper"
+    ))?;
     node.sh("brickyard vm run sleeper --name a --memory 64M --network none")?;
     node.sh("pgrep --ns $$ --nslist uts -x qemu-kvm")?;
     node.until("[ $(brickyard vm logs a | grep -ac @) -ge 2 ] && echo woken", "woken")?;

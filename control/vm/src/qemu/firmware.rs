@@ -54,8 +54,9 @@ fn find_in(dirs: &[impl AsRef<Path>]) -> Option<[PathBuf; 2]> {
 
 /// This host's UEFI code, and the template of its variables.
 pub(crate) fn find() -> Result<[PathBuf; 2]> {
-    find_in(&DESCRIPTORS)
-        .ok_or_else(|| Error::Refused("the guest boots by UEFI, and the host lacks the package ovmf or edk2-ovmf".into()))
+    find_in(&DESCRIPTORS).ok_or_else(|| {
+        Error::Refused("the guest boots by UEFI, and the host lacks the package ovmf or edk2-ovmf".into())
+    })
 }
 
 /// Copies this host's firmware into a VM's directory, unless that has its own.

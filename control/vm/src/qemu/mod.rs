@@ -62,7 +62,10 @@ fn program() -> Option<PathBuf> {
     let is_program =
         |path: &PathBuf| path.metadata().is_ok_and(|found| found.permissions().mode() & 0o111 != 0);
     let search = search_path();
-    std::env::split_paths(&search).map(|dir| dir.join(PROGRAM)).chain([RED_HAT_PROGRAM.into()]).find(is_program)
+    std::env::split_paths(&search)
+        .map(|dir| dir.join(PROGRAM))
+        .chain([RED_HAT_PROGRAM.into()])
+        .find(is_program)
 }
 
 /// Whether a process of this name is a QEMU. The kernel keeps 15 bytes of a name.
