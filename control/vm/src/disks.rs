@@ -33,6 +33,8 @@ const NAME_MAX: usize = 15;
 const STEP_BYTES: u64 = 2 << 30;
 /// A mount shares only whole blocks.
 const BLOCK_BYTES: u64 = 4096;
+/// The BIOS cannot read a disk of less than one cylinder, which is 504 KiB.
+const BOOTABLE_BYTES_MIN: u64 = 1 << 20;
 
 /// A further disk, written as `NAME=SIZE`. It is empty at first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -117,7 +119,7 @@ pub(crate) fn pad(dir: &UserDir, name: &str) -> Result<()> {
     let path = dir.path().join(name);
     let file = dir.file_with(name, OFlags::WRONLY)?;
     let bytes = file.metadata().at("stat", &path)?.len();
-    let padded = bytes.next_multiple_of(procfs::page_size());
+    let padded = bytes.max(BOOTABLE_BYTES_MIN).next_multiple_of(procfs::page_size());
     if bytes < padded {
         file.set_len(padded).and_then(|()| file.sync_all()).at("grow", &path)?;
     }
@@ -188,6 +190,9 @@ mod tests {
         File::options().write(true).open(&path).unwrap().set_len((2 << 20) + 1).unwrap();
         "a=1M".parse::<DataDisk>().unwrap().prepare(&dir).unwrap();
         assert_eq!(path.metadata().unwrap().len(), (2 << 20) + procfs::page_size());
+        File::options().write(true).open(&path).unwrap().set_len(512).unwrap();
+        pad(&dir, "disk-a").unwrap();
+        assert_eq!(path.metadata().unwrap().len(), BOOTABLE_BYTES_MIN);
     }
 
     #[test]
