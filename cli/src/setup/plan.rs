@@ -73,6 +73,10 @@ fn make_dir(dir: &Path) -> Step {
     Step::command([Path::new("mkdir"), Path::new("-p"), dir]).unless(move || Ok(owned.is_dir()))
 }
 
+fn save_token(invitation: &Invitation) -> Result<()> {
+    dirs::publish(Path::new(TOKEN_FILE), format!("{invitation}\n").as_bytes())
+}
+
 fn add_to_fstab(line: &Line) -> Step {
     let shown = format!("{} >>/etc/fstab", shell_line(["printf", r"%s\n", &line.to_string()]));
     let added = line.clone();
@@ -87,10 +91,10 @@ impl Plan {
 
     /// The steps up to running namespace and brick servers.
     pub fn storage_steps(&self) -> Vec<Step> {
-        let mut steps = Vec::new();
+        let mut steps = vec![make_dir(Path::new("/etc/brickyard"))];
         if let TokenSource::Given(invitation) = &self.token {
-            let text = format!("{invitation}\n");
-            let save = move || dirs::publish(Path::new(TOKEN_FILE), text.as_bytes());
+            let invitation = invitation.clone();
+            let save = move || save_token(&invitation);
             steps.push(Step::call(format!("(umask 077; echo TOKEN >{TOKEN_FILE})"), save));
         }
         if let Some(listen) = self.namespace {
@@ -102,7 +106,7 @@ impl Plan {
                 || {
                     let invitation =
                         Invitation::create(Path::new(ADMIN_CREDENTIAL), 1, TOKEN_LIFETIME, false)?;
-                    dirs::publish(Path::new(TOKEN_FILE), format!("{invitation}\n").as_bytes())
+                    save_token(&invitation)
                 },
             ));
         }
