@@ -5,9 +5,10 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Result, bail, ensure};
+use files::layout::Layout;
 use nodes::Site;
 use nodes::inventory::Inventory;
 use nodes::values::Label;
@@ -28,6 +29,7 @@ use crate::node_admin::own_host;
 pub const NAMESPACE_SERVERS: usize = 3;
 /// The lifetime of the tokens that `setup` makes.
 pub const TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
+const HEARTBEAT_WAIT_LIMIT: Duration = Duration::from_secs(60);
 
 /// A disk of `--disk`, with the address of its brick server.
 pub struct NewBrick {
@@ -217,7 +219,8 @@ impl Plan {
         }
         steps.push(units::enable(NODE.unit));
         let roles = if self.namespace.is_some() { "master and agent" } else { "agent" };
-        steps.push(units::enable(AGENT.unit).says(format!("scheduler:        {roles}")));
+        steps.push(units::enable(AGENT.unit));
+        steps.push(self.await_agent().says(format!("scheduler:        {roles}")));
         if self.namespace.is_some() {
             let tunnel = format!("ssh -L 7080:{} {}", crate::monitor::serve::ADDRESS, self.address);
             let line = format!(
@@ -227,6 +230,22 @@ impl Plan {
             steps.push(units::enable(DASHBOARD.unit).says(line));
         }
         Ok(steps)
+    }
+
+    /// Waits for the agent's first heartbeat. Until then, the scheduler rejects a job that names this host.
+    fn await_agent(&self) -> Step {
+        let status = Layout::new(&Path::new(&self.mount).join(".cluster")).status().join(files::names::hostname());
+        let shown = format!("until test -e {}; do sleep 1; done", shell_line([&status]));
+        let tested = status.clone();
+        let wait = move || {
+            let start = Instant::now();
+            while !status.exists() {
+                ensure!(start.elapsed() < HEARTBEAT_WAIT_LIMIT, "the agent is silent: see `journalctl -u brickyard-agent`");
+                std::thread::sleep(Duration::from_millis(50));
+            }
+            Ok(())
+        };
+        Step::call(shown, wait).unless(move || Ok(tested.exists()))
     }
 
     /// The last step.
@@ -288,7 +307,7 @@ impl Plan {
     /// # Errors
     /// A node cannot have this host's name or address.
     fn add_node(&self) -> Result<Step> {
-        let IpAddr::V4(address) = self.address else { anyhow::bail!("a node needs an IPv4 address") };
+        let IpAddr::V4(address) = self.address else { bail!("a node needs an IPv4 address") };
         let name: Label = own_host().parse()?;
         let mac = nodes::network::mac_of(address)?;
         let has_bricks = !self.bricks.is_empty() || !self.present.bricks.is_empty();

@@ -123,8 +123,9 @@ fn despite_kills(hosts: &mut Fresh, name: &str, args: &str) -> Result<String> {
         }
         let output = done.success()?.text();
         let tries = hosts.sh(name, "cat tries")?;
-        // The list of servers and the UUID may differ, and a function stands for the first mount.
-        let commands = plan.lines().filter(|line| !line.starts_with(['(', 'p']) && !line.contains("&&"));
+        // Functions stand for the other lines. The UUID of a dry run is a new one.
+        let programs = ["brickyard ", "systemctl ", "mkfs.ext4 ", "mount /", "rm "];
+        let commands = plan.lines().filter(|line| programs.iter().any(|name| line.starts_with(name)));
         for command in commands {
             has(&tries, command.split(" -U ").next().unwrap_or_default())?;
         }
@@ -140,7 +141,7 @@ fn result(hosts: &mut Fresh) -> Result<Value> {
     for name in ["server1", "server2"] {
         let made = hosts.sh(
             name,
-            "sed 's/^UUID=[^ ]*//' /etc/fstab; grep server /etc/hosts; findmnt -rno TARGET | grep -E 'disk|^/mnt/' | sort
+            "sed 's/^UUID=[^ ]*//' /etc/fstab; grep server /etc/hosts; findmnt -rno TARGET | grep -E '^/(srv|mnt)/brickyard' | sort
              stat -c '%a %n' /etc/brickyard/* /srv/brickyard/*/{,node/}*.cred | grep -v '.new.'
              brickyard node export | cut -d, -f1,3-; qconf -sql; brickyard master status | grep -cE 'active|standby'",
         )?;
@@ -204,9 +205,9 @@ fn hosts_and_disks_are_added_later_but_not_with_a_used_or_expired_token() -> Res
     let token = hosts.sh("server2", "brickyard token host --no-admin")?;
     let join = format!("brickyard join {token} {mount}");
     has(&hosts.refusal("server3", &format!("hostname server2; {join}"))?, "already has a host server2")?;
-    hosts.sh("server3", &format!("hostname server3; {join}"))?;
+    hosts.sh("server3", &format!("hostname server3; {join}; qhost | grep server3"))?;
     let job = "cd /mnt/data; qsub -sync y -cwd -b y -q all.q@server3 -o out hostname >&2; cat out";
-    ensure!(hosts.sh("server1", job)? == "server3");
+    hosts.until("server1", job, "server3")?;
     has(&hosts.refusal("server3", &format!("brickyard join {DISK}"))?, "give a token")?;
     has(&hosts.sh("server3", &format!("{join} {DISK}"))?, "brickyard pool set default --copies 2")?;
     hosts.sh("server3", "test ! -e /srv/brickyard/namespace")?;
