@@ -58,7 +58,7 @@ impl Fresh {
         let mut machines = BTreeMap::new();
         for name in (1..=count).map(|number| format!("server{number}")) {
             let dir = workshop.dir(&name)?;
-            std::fs::File::create(dir.join("sdb"))?.set_len(2 << 30)?;
+            std::fs::File::create(dir.join("sdb"))?.set_len(512 << 20)?;
             let device =
                 Device(Run::new("losetup").args(["--find", "--show"]).arg(dir.join("sdb")).ok()?.text());
             let mut machine = Machine::new(&name, &world.host()?, &dir)?;
@@ -78,15 +78,16 @@ impl Fresh {
     pub fn run(&mut self, name: &str, script: &str) -> Result<Done> {
         let run = self.machine(name)?.run("bash").args(["-ec", &format!("cd /srv\n{script}")]).limit(LIMIT);
         let running = std::thread::spawn(|| run.run());
-        wait::until_true(script, 2 * LIMIT, || {
+        // The script has its own deadline.
+        while !running.is_finished() {
             for machine in self.machines.values_mut() {
                 for call in Call::waiting(machine)? {
                     let answer = systemctl(machine, &call.line);
                     call.answer(answer)?;
                 }
             }
-            Ok(running.is_finished())
-        })?;
+            std::thread::sleep(Duration::from_millis(3));
+        }
         running.join().map_err(|_| anyhow!("a panic"))?
     }
 
