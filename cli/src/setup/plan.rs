@@ -234,13 +234,17 @@ impl Plan {
 
     /// Waits for the agent's first heartbeat. Until then, the scheduler rejects a job that names this host.
     fn await_agent(&self) -> Step {
-        let status = Layout::new(&Path::new(&self.mount).join(".cluster")).status().join(files::names::hostname());
+        let status =
+            Layout::new(&Path::new(&self.mount).join(".cluster")).status().join(files::names::hostname());
         let shown = format!("until test -e {}; do sleep 1; done", shell_line([&status]));
         let tested = status.clone();
         let wait = move || {
             let start = Instant::now();
             while !status.exists() {
-                ensure!(start.elapsed() < HEARTBEAT_WAIT_LIMIT, "the agent is silent: see `journalctl -u brickyard-agent`");
+                ensure!(
+                    start.elapsed() < HEARTBEAT_WAIT_LIMIT,
+                    "the agent is silent: see `journalctl -u brickyard-agent`"
+                );
                 std::thread::sleep(Duration::from_millis(50));
             }
             Ok(())
