@@ -44,7 +44,8 @@ fn changes_come_back_or_fail_the_job(node: &Node, qsub: &str) -> Result<()> {
     let fill = "mkdir -p project/run/kept project/logs; cd project/run; touch stamp old gone one; ln one two; \
                 ln -s ../stamp kept/link; touch -d @1000 stamp kept";
     let submit = |script: &str| {
-        node.patiently(&format!("cd project/run; {qsub} -sync y -o ../out -j y -b y '{script}' >&2; echo $?"))
+        let job = format!("{qsub} -sync y -o ../out -j y -b y '{script}'");
+        node.patiently(&format!("cd project/run; {job} >&2 && echo 0 || echo $?"))
     };
     node.sh(fill)?;
     let inside = "touch stamp; mv old new; rm gone; echo x >>one; chmod 700 .; mkdir empty; \
