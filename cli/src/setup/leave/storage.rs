@@ -171,7 +171,9 @@ mod tests {
                 alive: true,
             };
             status.map.bricks.insert(id, brick);
-            status.bricks.push((id, BrickReport { total_bytes: 130, free_bytes: 70, ..BrickReport::default() }));
+            status
+                .bricks
+                .push((id, BrickReport { total_bytes: 130, free_bytes: 70, ..BrickReport::default() }));
             status.servers.push(ServerInfo {
                 id: number.into(),
                 endpoint,
@@ -197,11 +199,16 @@ mod tests {
         };
         assert_eq!(refusal(|_| {}), "");
         assert!(refusal(|status| status.bricks[2].1.free_bytes = 59).contains("free some space"));
-        let kill_brick = |status: &mut ClusterStatus| status.map.bricks.get_mut(&BrickId(2)).unwrap().alive = false;
+        let kill_brick =
+            |status: &mut ClusterStatus| status.map.bricks.get_mut(&BrickId(2)).unwrap().alive = false;
         assert!(refusal(kill_brick).contains("start or add a brick"));
-        assert!(refusal(|status| _ = status.map.bricks.remove(&BrickId(2))).contains("the data needs this host"));
+        assert!(
+            refusal(|status| _ = status.map.bricks.remove(&BrickId(2))).contains("the data needs this host")
+        );
         assert!(refusal(|status| status.servers.truncate(1)).contains("last namespace server"));
-        let stop_server = |status: &mut ClusterStatus| status.servers[1].down = Some(Downtime { ms: 5000, at_least: false });
+        let stop_server = |status: &mut ClusterStatus| {
+            status.servers[1].down = Some(Downtime { ms: 5000, at_least: false })
+        };
         assert!(refusal(stop_server).contains("no quorum"));
     }
 }
