@@ -538,7 +538,8 @@ fn only_credential() -> Result<PathBuf> {
             bail!("{CREDENTIALS} has credentials of several clusters: select one with -o cred=FILE")
         }
         _ => bail!(
-            "this machine has no credential: give -o token=TOKEN or -o cred=FILE (see `brickyard token`)"
+            "this host has no credential: give -o token=TOKEN or -o cred=FILE (see `brickyard token`); {}",
+            files::advice::NO_CLUSTER
         ),
     }
 }

@@ -15,6 +15,7 @@ use dashboard::finding::{Area, Kind};
 use dashboard::nagios;
 use dashboard::observation::{Observation, read_mount};
 use dashboard::rules::Rules;
+use files::advice::NO_CLUSTER;
 use files::units;
 use monitor::overview::Overview;
 use rustix::process::Signal;
@@ -213,7 +214,13 @@ fn check(options: Options) -> Result<Vec<Report>> {
             Ok(reports) => found.extend(reports),
             Err(no_mount) if found.is_empty() => return Err(anyhow!(no_mount)),
             // A monitoring server may have a credential and no mount.
-            Err(_) => found.push(Report { summary: "nothing is mounted here".into(), ..Report::default() }),
+            Err(why) if why.ends_with(NO_CLUSTER) => {
+                found.push(Report { summary: "nothing is mounted here".into(), ..Report::default() });
+            }
+            Err(why) => {
+                let summary = format!("the scheduler is not checked ({why})");
+                found.push(Report { summary, ..Report::default() });
+            }
         },
     }
     found.extend(skipped.map(|summary| Report { summary, ..Report::default() }));

@@ -111,7 +111,7 @@ pub fn place_vm(world: World<'_>, vm: Applicant<'_>) -> Result<Allocation, Strin
         let reasons: Vec<_> =
             obstacles.into_iter().map(|(why, places)| format!("{}: {why}", some_of(places))).collect();
         let reasons = if reasons.is_empty() {
-            "none of those asked for has an agent".into()
+            format!("none of those asked for has an agent; {}", files::advice::START_AGENT)
         } else {
             reasons.join("; ")
         };
