@@ -133,7 +133,7 @@ fn mail_reaches_a_relay_that_demands_tls_and_a_login() -> Result<()> {
 fn a_self_signed_authority_is_refused_in_words() -> Result<()> {
     let d = Destinations::certified_by(SELF_SIGN)?;
     let mail = format!(
-        "mail_to = ['a@example.org']\n[mail]\nsmtp = '127.0.0.1:{}'\nca_file = 'DIR/cert.pem'",
+        "mail_to = ['a@example.org']\n[mail]\nsmtp = '127.0.0.1:{}'\ndomain = 'example.org'\nca_file = 'DIR/cert.pem'",
         d.ports[0]
     );
     for rules in [d.webhooks_at([("slack", "slack")]), mail] {
