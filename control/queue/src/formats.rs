@@ -5,7 +5,7 @@
 //!
 //! A command of release 0.3.0 may wait for a job during the finalization, and follows the journal and the snapshot for that.
 //! These two therefore state [`READERS_NEED`] where that release looks for the format, and their own format beside it. Such a
-//! reader ignores the new fields (`the_journal_stays_readable_for_the_previous_release`). A master must not, and a file that
+//! reader ignores the new fields (`the_finalization_begins_a_part_in_format_5`). A master must not, and a file that
 //! only masters read shuts out an older one.
 
 use std::path::Path;
@@ -65,23 +65,7 @@ mod tests {
     use plan::planner::testing::new_job;
 
     use super::*;
-    use crate::journal::{Journal, Part};
-    use crate::paths::QueuePaths;
-    use crate::snapshot;
     use crate::testing::cluster;
-
-    #[test]
-    fn the_journal_stays_readable_for_the_previous_release() {
-        let (_dir, layout) = cluster();
-        let disk = files::disk::Disk::default();
-        let part = Part { term: 1, part: 1 };
-        Journal::create(&disk, &layout.journal(), part, 1, 5).unwrap();
-        snapshot::publish(&disk, &layout, 1, 0, &plan::Queue::default()).unwrap();
-        let journal = std::fs::read_to_string(layout.journal().join(part.name())).unwrap();
-        assert!(journal.contains(r#"{"journal":4,"format":5,"#), "{journal}");
-        let state = std::fs::read_to_string(layout.jobs().join(snapshot::NAME)).unwrap();
-        assert!(state.starts_with("brickyard state 4 ") && state.contains(r#""format":5"#), "{state}");
-    }
 
     #[test]
     fn a_new_feature_needs_cluster_version_5() {

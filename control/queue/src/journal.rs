@@ -337,9 +337,13 @@ mod tests {
         [3, 4, 5, 5].into_iter().for_each(|cluster| journal.follow_version(cluster).unwrap());
         let format_of = |part: Part| {
             let text = std::fs::read_to_string(dir.path().join(part.name())).unwrap();
-            serde_json::from_str::<Header>(&text[9..]).unwrap().journal
+            let header: Header = serde_json::from_str(&text[9..]).unwrap();
+            (header.journal, header.format)
         };
-        assert_eq!(Vec::from_iter(parts(dir.path()).unwrap().into_iter().map(format_of)), [4, 5]);
+        assert_eq!(
+            Vec::from_iter(parts(dir.path()).unwrap().into_iter().map(format_of)),
+            [(4, None), (4, Some(5))]
+        );
     }
 
     #[test]

@@ -209,7 +209,8 @@ mod tests {
             version::simulate(dir.path(), cluster).unwrap();
             publish(&Disk::default(), &layout, 4, 17, &bench.queue).unwrap();
             let text = std::fs::read_to_string(layout.jobs().join(NAME)).unwrap();
-            assert!(text.starts_with(&format!("brickyard state {cluster} ")));
+            assert!(text.starts_with("brickyard state 4 "));
+            assert_eq!(text.contains(r#""format":5"#), cluster == 5);
             let loaded = load(&layout).unwrap();
             assert_eq!((loaded.term, loaded.seq, &loaded.queue), (4, 17, &bench.queue));
         }

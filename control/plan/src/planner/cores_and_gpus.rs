@@ -124,7 +124,11 @@ fn a_job_keeps_its_gpu_when_the_list_changes() {
 fn no_job_starts_where_it_could_open_unknown_gpus() {
     let confined = ("scheduler.toml", "confine_gpus = true");
     let listed = ("hosts.toml", "[[host]]\nname = 'a'\ngpus = [{ files = ['/dev/x'] }]");
-    for (files, starts) in [(&[][..], true), (&[confined], false), (&[confined, listed], true)] {
+    for (files, starts) in [
+        (&[("scheduler.toml", "confine_gpus = false")][..], true),
+        (&[confined], false),
+        (&[confined, listed], true),
+    ] {
         let mut bench = cluster(files, &[""]);
         bench.hosts.get_mut("a").unwrap().hardware.are_gpus_unknown = true;
         let job = bench.ask(0, "");

@@ -29,14 +29,11 @@ const FIRST_RESULT_WITHIN: Duration = Duration::from_secs(1);
 
 /// The hardware in a host's last heartbeat. It stands until this agent has found its own.
 pub(super) fn last_reported(layout: &Layout, host: &str) -> Result<Hardware> {
-    let status = match queue::heartbeat::read(layout, host) {
+    match queue::heartbeat::read(layout, host) {
         // A status is not synced, so a crash can damage it.
-        Err(Error::Format { .. } | Error::Newer { .. }) => None,
-        read => read?,
-    };
-    // An agent of release 0.3.0 has reported no hardware.
-    let reported = status.map(|status| status.hardware).filter(|hardware| *hardware != Hardware::default());
-    Ok(reported.unwrap_or(Hardware { are_gpus_unknown: true, ..Hardware::default() }))
+        Err(Error::Format { .. } | Error::Newer { .. }) => Ok(Hardware::default()),
+        read => Ok(read?.map(|status| status.hardware).unwrap_or_default()),
+    }
 }
 
 /// One thing that is searched for again and again.
@@ -120,6 +117,11 @@ impl Finder {
 
     /// Puts what was found since the last call into `hardware`. Returns whether that has changed it.
     pub fn update(&mut self, hardware: &mut Hardware, has_runs: bool) -> bool {
+        // The host is new, or its last agent was of release 0.3.0.
+        if *hardware == Hardware::default() {
+            hardware.are_gpus_unknown = true;
+            self.gpus.repeat();
+        }
         let root = self.root.clone();
         let topology = self.topology.poll("the CPUs", move || topology::find(&root));
         let tmpdirs = self.tmpdirs.clone();
@@ -236,10 +238,9 @@ mod tests {
 
     #[test]
     fn gpus_are_unknown_until_a_search_succeeds() {
-        let (_dir, layout) = crate::testing::cluster();
         let tree = Tree::new();
         let mut finder = Finder::new(tree.path());
-        let mut hardware = last_reported(&layout, "new").unwrap();
+        let mut hardware = Hardware::default();
         let mut is_unknown_after = |found: Option<Result<Vec<Gpu>>>| {
             let (sender, receiver) = mpsc::channel();
             found.into_iter().for_each(|found| sender.send(found).unwrap());
