@@ -114,7 +114,7 @@ impl Layout {
         let found = disk::read_bounded(&path, 64).map_err(|e| {
             if e.is_not_found() {
                 Error::Config(format!(
-                    "{} isn't a control directory (it has no file \"id\"): mount the filesystem; if it has never had a master, {}",
+                    "{} isn't a control directory (it has no file \"id\"): is the filesystem mounted? If it has never had a master, {}",
                     self.root.display(),
                     crate::advice::START_MASTER
                 ))
