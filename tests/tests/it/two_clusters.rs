@@ -7,21 +7,16 @@ use brickyard_tests::cluster::binary;
 use brickyard_tests::{Cluster, Options, Run, wait};
 
 /// The cluster `$A` has a master, and owns the default `admin.cred`. `$B` has never had a master. `$PART` shows a
-/// directory of `$A`. The namespace drops its copies of other tests' mounts, which would keep those in use.
-const PREPARE: &str = r#"findmnt -rno TARGET -t fuse.brickyard | grep -vxF -e $A -e $B | xargs -r umount -ilc || true
-mount -t tmpfs none /srv; mkdir -p /srv/brickyard/namespace $PART $A/home
+/// directory of `$A`.
+const PREPARE: &str = r#"mount -t tmpfs none /srv; mkdir -p /srv/brickyard/namespace $PART $A/home
 [ ! -d /etc/brickyard ] || mount -t tmpfs none /etc/brickyard
 cp "$CRED" /srv/brickyard/namespace/admin.cred; mount --bind $A/home $PART; unset BRICKYARD_ROOT
 brickyard() { "$PROGRAM" "$@" 2>&1; }"#;
 
 #[test]
 fn commands_never_turn_to_another_cluster() -> Result<()> {
-    let mut a = Cluster::start(Options::with_scheduler(1))?;
-    let mut b = Cluster::start(Options::default())?;
-    // A mount namespace can outlive its last command for a moment.
-    for cluster in [&mut a, &mut b] {
-        cluster.allow_log("aborted a mount that was still in use");
-    }
+    let a = Cluster::start(Options::with_scheduler(1))?;
+    let b = Cluster::start(Options::default())?;
     let active = a.mount().join(".cluster/master/active");
     wait::until_true("a master", Duration::from_secs(60), || Ok(active.exists()))?;
     let no_master = "has never had a master";
