@@ -60,7 +60,7 @@ pub struct Run {
     /// The hosts that have taken its offer.
     #[serde(default, skip_serializing_if = "is_default")]
     pub taken_by: BTreeSet<String>,
-    /// See [`Record::Recalled`].
+    /// See [`Record::Recalled`](super::Record::Recalled).
     #[serde(default, skip_serializing_if = "is_default")]
     pub recalled: bool,
     /// How many earlier runs of its task were [returned](Exit::returned).
@@ -72,7 +72,7 @@ pub struct Run {
     /// Its signals, and a new time limit.
     #[serde(default, skip_serializing_if = "is_default")]
     pub amendments: Amendments,
-    /// See [`Record::Preempted`].
+    /// See [`Record::Preempted`](super::Record::Preempted).
     #[serde(default, skip_serializing_if = "is_default")]
     pub preempted_by: Option<JobId>,
 }
@@ -194,10 +194,10 @@ pub struct Job {
     /// The places of the tasks that have not succeeded, and for which `bad_ends` had no space.
     #[serde(default, skip_serializing_if = "is_default")]
     pub more_failed: Ranges,
-    /// See [`Record::Reserved`].
+    /// See [`Record::Reserved`](super::Record::Reserved).
     #[serde(default, skip_serializing_if = "is_default")]
     pub reserved: bool,
-    /// The waiting tasks for which runs were [preempted](Record::Preempted).
+    /// The waiting tasks for which runs were [preempted](super::Record::Preempted).
     #[serde(default, skip_serializing_if = "is_default")]
     pub preemptions: u32,
 }

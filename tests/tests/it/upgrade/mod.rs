@@ -173,7 +173,8 @@ impl Story {
     fn let_an_old_command_wait(&self) -> Result<()> {
         let submit =
             format!("{} qsub -sync y -h -N waited -o /dev/null -j y -b y 'exit 7'", self.old.display());
-        self.cluster.sh("server1", &format!("({submit} || echo status $?) >/srv/waited 2>&1 </dev/null &"))?;
+        self.cluster
+            .sh("server1", &format!("({submit} || echo status $?) >/srv/waited 2>&1 </dev/null &"))?;
         self.cluster.until("server1", "brickyard qstat", "waited")
     }
 
