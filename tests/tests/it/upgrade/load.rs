@@ -123,6 +123,8 @@ impl Load {
         let accounting = fs::read_to_string(machine.path(&format!("{ROOT}/accounting")))?;
         let records = accounting.lines().filter(|line| !line.starts_with('#'));
         let records: Vec<Vec<&str>> = records.map(|line| line.split(':').collect()).collect();
+        // The load's jobs have no name of their own.
+        let records = Vec::from_iter(records.into_iter().filter(|fields| fields[4] == "STDIN"));
         let ids = fs::read_to_string(dir.join("ids"))?;
         for id in ids.lines() {
             let runs =
