@@ -101,14 +101,19 @@ impl Held {
                 due.retain(|ino| self.client.known_inode(*ino).is_none_or(|attr| attr.nlink == 0));
                 if !due.is_empty() {
                     self.hold(due);
-                    self.needs_scan.notify_one();
+                    self.request_scan();
                 }
             }
         }
     }
 
-    /// Holds what the scans find, and nothing else. It never returns.
-    pub(super) async fn keep_scanning(&self, kernel: &Arc<KernelPages>) {
+    /// Has the next scan begin as soon as the pause allows.
+    pub(super) fn request_scan(&self) {
+        self.needs_scan.notify_one();
+    }
+
+    /// Holds what the scans find, and nothing else. `restore` gets the directories that lack a path. It never returns.
+    pub(super) async fn keep_scanning(&self, kernel: &Arc<KernelPages>, restore: impl Fn(Vec<Ino>)) {
         loop {
             // After the timeout, the leases of the last lookups are about to end.
             let _ = timeout(SCAN_EVERY, self.needs_scan.notified()).await;
@@ -116,6 +121,7 @@ impl Held {
             let begun = Instant::now();
             match kernel.scan().await {
                 Ok(found) => {
+                    restore(found.iter().filter(|held| held.lacks_path).map(|held| held.ino).collect());
                     let found: HashSet<Ino> = found.iter().map(|held| held.ino).collect();
                     let ended = locked(&self.table).end_unconfirmed(&found, begun);
                     ended.into_iter().for_each(|ino| self.client.release_inode(ino));

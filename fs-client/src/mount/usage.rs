@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, FileType, Statx, StatxFlags, statx};
 use wire::id::Ino;
+use wire::meta::MAX_NAME_BYTES;
 
 use super::{process, table};
 
@@ -24,6 +25,8 @@ pub(super) struct Holding {
     pub(super) ino: Ino,
     pub(super) is_dir: bool,
     is_file: bool,
+    /// It is a directory that the kernel takes for removed, or has in the private directory.
+    pub(super) lacks_path: bool,
 }
 
 /// `None` if the mount cannot see the thread.
@@ -101,10 +104,21 @@ fn identify(path: &Path) -> Option<Statx> {
 }
 
 fn holding(path: &Path, device: &str) -> Option<Holding> {
-    let found = identify(path)?;
+    let found = identify(path)
+        .filter(|found| format!("{}:{}", found.stx_dev_major, found.stx_dev_minor) == device)?;
     let kind = FileType::from_raw_mode(found.stx_mode.into());
-    let held = Holding { ino: Ino(found.stx_ino), is_dir: kind.is_dir(), is_file: kind.is_file() };
-    (format!("{}:{}", found.stx_dev_major, found.stx_dev_minor) == device).then_some(held)
+    Some(Holding {
+        ino: Ino(found.stx_ino),
+        is_dir: kind.is_dir(),
+        is_file: kind.is_file(),
+        lacks_path: kind.is_dir() && std::fs::read_link(path).is_ok_and(|target| names_nothing(&target)),
+    })
+}
+
+/// Only the private directory has a name above the limit.
+fn names_nothing(target: &Path) -> bool {
+    target.as_os_str().as_encoded_bytes().ends_with(b" (deleted)")
+        || target.iter().any(|name| name.len() > MAX_NAME_BYTES)
 }
 
 #[cfg(test)]

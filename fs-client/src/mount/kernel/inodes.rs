@@ -79,15 +79,19 @@ impl KernelPages {
     }
 
     /// Makes the kernel look these directories up, each in the one before it and the first in the mount's root. The kernel
-    /// moves the entries that it has elsewhere. Blocks.
-    pub(in crate::mount) fn walk(&self, names: Vec<Vec<u8>>) -> io::Result<()> {
+    /// moves the entries that it has elsewhere. Returns the last directory. Blocks.
+    pub(in crate::mount) fn walk(&self, names: Vec<Vec<u8>>) -> io::Result<Ino> {
         let flags = BY_PATH | OFlags::NOFOLLOW | OFlags::DIRECTORY;
         let descend = move |root: &OwnedFd| {
             let step = |dir: OwnedFd, name: &Vec<u8>| openat(dir, name.as_slice(), flags, Mode::empty());
             names.iter().try_fold(rustix::io::dup(root)?, step)
         };
         let (done, outcome) = channel();
-        let _thread = self.with_opened(descend, move |dir| drop(done.send(dir.map(drop))))?;
+        let identify = |dir: OwnedFd| {
+            let found = statx(dir, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::INO)?;
+            Ok(Ino(found.stx_ino))
+        };
+        let _thread = self.with_opened(descend, move |dir| drop(done.send(dir.and_then(identify))))?;
         outcome.recv().map_err(io::Error::other)?
     }
 

@@ -4,6 +4,8 @@
 //! 1. A moved directory gets its new path, and a removed one loses its entry (`tests`: `hosts_held`).
 //! 2. A directory whose new path the mount cannot walk is [parked]. Its old path could name another directory (the same).
 //! 3. After a gap in the leader's reports, the mount checks every directory that a process holds (the same).
+//! 4. Any lookup or invalidation that races with a move can cost a directory its entry. A scan follows each move, and the
+//!    mount restores what the scan finds without a path (`a_directory_without_an_entry_gets_its_path_back`).
 
 use std::collections::HashSet;
 use std::io;
@@ -71,9 +73,18 @@ impl Lent {
             sleep(pause).await;
             let known: Vec<Move> = moves.extract_if(.., |moved| self.is_in_kernel(moved.dir)).collect();
             for moved in known {
-                if let Err(error) = self.follow(moved).await {
-                    tracing::debug!(dir = %moved.dir, %error, "could not follow a directory");
-                }
+                self.follow(moved).await;
+                self.held.request_scan();
+            }
+        }
+    }
+
+    /// Gives their paths back to held directories that still have a link.
+    pub(super) async fn restore_paths(self: Arc<Self>, dirs: Vec<Ino>) {
+        for dir in dirs {
+            if dir != self.root.ino && self.client.place_of(dir).await.is_ok() {
+                locked(&self.places).mark_uncertain(dir);
+                self.follow(Move { dir, is_removed: false }).await;
             }
         }
     }
@@ -98,20 +109,31 @@ impl Lent {
         dirs.into_iter().map(|dir| Move { dir, is_removed: false }).collect()
     }
 
-    async fn follow(self: &Arc<Self>, Move { dir, is_removed }: Move) -> io::Result<()> {
-        if is_removed {
-            return self.drop_entry(dir).await;
+    async fn follow(&self, Move { dir, is_removed }: Move) {
+        let followed = if is_removed { self.drop_entry(dir).await } else { self.move_entry(dir).await };
+        if let Err(error) = followed {
+            tracing::debug!(%dir, %error, "could not follow a directory");
         }
+    }
+
+    async fn move_entry(&self, dir: Ino) -> io::Result<()> {
         let until = Instant::now() + MOVE_LIMIT;
         loop {
             match self.path_to_follow(dir).await {
                 Ok(None) => return Ok(()),
-                // A lent name or another move can lead the walk astray.
-                Ok(Some(names)) if Instant::now() < until => drop(self.walk(names).await),
+                Ok(Some(names)) => {
+                    // A lent name or another move can lead the walk astray, and a `rename` can make it fail.
+                    if self.walk(names).await.is_ok_and(|reached| reached == dir) {
+                        return Ok(());
+                    }
+                    if until <= Instant::now() {
+                        return self.park(dir).await;
+                    }
+                }
                 Err(error) if error.is_gone() && !self.has_link(dir).await => {
                     return self.drop_entry(dir).await;
                 }
-                Ok(Some(_)) | Err(_) => return self.park(dir).await,
+                Err(_) => return self.park(dir).await,
             }
             sleep(MOVE_PAUSE).await;
         }
@@ -124,7 +146,7 @@ impl Lent {
     /// The names from the mount's root down to a directory. `None` if the kernel has the directory in its place.
     async fn path_to_follow(&self, dir: Ino) -> Result<Option<Vec<Vec<u8>>>, Error> {
         let mut place = self.client.place_of(dir).await?;
-        if locked(&self.places).get(dir) == Some(&place) {
+        if locked(&self.places).is_at(dir, &place) {
             return Ok(None);
         }
         let mut names = vec![place.name.as_bytes().to_vec()];
@@ -139,7 +161,7 @@ impl Lent {
         Ok(Some(names))
     }
 
-    async fn walk(&self, names: Vec<Vec<u8>>) -> io::Result<()> {
+    async fn walk(&self, names: Vec<Vec<u8>>) -> io::Result<Ino> {
         let calls = self.calls.clone();
         self.client.runtime().spawn_blocking(move || calls.walk(names)).await?
     }
@@ -155,15 +177,19 @@ impl Lent {
 
     /// Makes `getcwd` fail in a removed directory. `..` goes on leading to its parent.
     async fn drop_entry(&self, dir: Ino) -> io::Result<()> {
-        let (place, is_replaced) = {
-            let places = locked(&self.places);
-            (places.get(dir).cloned(), places.is_replaced(dir))
+        let Some(Place { parent, name }) = locked(&self.places).get(dir).cloned() else {
+            return self.park(dir).await;
         };
-        let Some(Place { parent, name }) = place else { return self.park(dir).await };
-        let Some(kernel) = self.calls.notifier.get().cloned().filter(|_| !is_replaced) else { return Ok(()) };
+        let Some(kernel) = self.calls.notifier.get().cloned() else { return Ok(()) };
+        let node = node_of(parent, self.root);
+        // The leader can report a `rename` of this kernel before its reply has put another directory in the place.
+        let waiting = kernel.clone();
+        self.client.runtime().spawn_blocking(move || waiting.wait_for_locks(&[node])).await??;
+        if locked(&self.places).is_replaced(dir) {
+            return Ok(());
+        }
         let until = std::time::Instant::now() + MOVE_LIMIT;
         let entry = StaleEntry { name: name.as_bytes().to_vec(), is_absent: false, until };
-        let node = node_of(parent, self.root);
         self.client.runtime().spawn_blocking(move || kernel.forget_entries(node, &[entry])).await?
     }
 }

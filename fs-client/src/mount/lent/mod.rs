@@ -206,7 +206,9 @@ impl Lent {
 
     /// Keeps the inodes that processes hold, and follows their directories. It never returns.
     pub(super) async fn follow_holders(self: Arc<Self>) {
-        tokio::join!(self.held.check_suspects(), self.held.keep_scanning(&self.calls), self.follow_moves());
+        let restore = |dirs| drop(self.client.runtime().spawn(self.clone().restore_paths(dirs)));
+        let scans = self.held.keep_scanning(&self.calls, restore);
+        tokio::join!(self.held.check_suspects(), scans, self.follow_moves());
     }
 
     /// Whether the kernel has checked a request that has just arrived against this owner, group and special bits.

@@ -1,6 +1,6 @@
 //! The entry under which the kernel has each directory. It does no I/O.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use wire::id::Ino;
 use wire::meta::Place;
@@ -10,11 +10,25 @@ pub(super) struct Places {
     places: HashMap<Ino, Place>,
     /// The last directory that the kernel has got under each entry. It has dropped any earlier one from there.
     occupants: HashMap<Place, Ino>,
+    /// The directories that the kernel may have elsewhere. It refuses to move an entry while a `rename` holds its locks.
+    uncertain: HashSet<Ino>,
 }
 
 impl Places {
     pub(super) fn get(&self, dir: Ino) -> Option<&Place> {
         self.places.get(&dir)
+    }
+
+    /// Whether the kernel is known to have a directory in this place.
+    pub(super) fn is_at(&self, dir: Ino, place: &Place) -> bool {
+        self.get(dir) == Some(place) && !self.uncertain.contains(&dir)
+    }
+
+    /// The kernel may not have a directory in its recorded place.
+    pub(super) fn mark_uncertain(&mut self, dir: Ino) {
+        if self.places.contains_key(&dir) {
+            self.uncertain.insert(dir);
+        }
     }
 
     /// Whether another directory has taken the place of this one.
@@ -24,7 +38,9 @@ impl Places {
 
     /// Returns the parent that the directory had before.
     pub(super) fn set(&mut self, dir: Ino, place: Place) -> Option<Ino> {
+        let is_uncertain = self.get(dir).is_some() && !self.is_at(dir, &place);
         let before = self.remove(dir);
+        self.uncertain.extend(is_uncertain.then_some(dir));
         self.occupants.insert(place.clone(), dir);
         self.places.insert(dir, place);
         before
@@ -33,6 +49,7 @@ impl Places {
     /// Returns the parent that the directory had.
     pub(super) fn remove(&mut self, dir: Ino) -> Option<Ino> {
         let place = self.places.remove(&dir)?;
+        self.uncertain.remove(&dir);
         if self.occupants.get(&place) == Some(&dir) {
             self.occupants.remove(&place);
         }
@@ -46,6 +63,7 @@ impl Places {
         for (dir, place) in [(source, to), (target, from)] {
             if let Some(dir) = dir {
                 self.set(dir, place);
+                self.uncertain.remove(&dir);
             }
         }
     }
@@ -77,5 +95,19 @@ mod tests {
         assert!(!places.is_replaced(Ino(6)));
         places.remove(Ino(6));
         assert!(places.occupants.is_empty());
+    }
+
+    #[test]
+    fn only_a_local_rename_is_certain_to_move_an_entry() {
+        let mut places = Places::default();
+        places.set(Ino(5), at("a"));
+        places.set(Ino(5), at("a"));
+        assert!(places.is_at(Ino(5), &at("a")));
+        for _ in 0..2 {
+            places.set(Ino(5), at("b"));
+            assert!(!places.is_at(Ino(5), &at("b")));
+        }
+        places.rename(at("b"), at("c"), false);
+        assert!(places.is_at(Ino(5), &at("c")));
     }
 }

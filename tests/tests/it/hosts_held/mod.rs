@@ -49,6 +49,7 @@ fn held_inodes_outlive_their_names_and_follow_moves() -> Result<()> {
     removed::a_working_directory_loses_its_path(&mounts.below("removed")?)?;
     moved::a_working_directory_follows(cluster.workshop(), &mounts.below("moved")?)?;
     moved::a_directory_outside_the_mount_has_no_path(&exported, &mounts.there)?;
+    moved::a_directory_without_an_entry_gets_its_path_back(&exported, &mounts.there)?;
     moved::a_new_leader_reports_moves(&mut cluster, &mounts.below("leader")?)?;
     std::env::set_current_dir("/")?;
     removed::await_free_space(&cluster)?;

@@ -104,6 +104,17 @@ pub(super) fn a_directory_outside_the_mount_has_no_path(exported: &Dirs, outside
     Ok(())
 }
 
+/// No report names the directory when it returns with a parent that the kernel has never had.
+pub(super) fn a_directory_without_an_entry_gets_its_path_back(exported: &Dirs, outside: &Path) -> Result<()> {
+    let run = exported.below("run")?;
+    let held = Held::enter(&run.here)?;
+    fs::create_dir(outside.join("project"))?;
+    fs::rename(&run.there, outside.join("project/run"))?;
+    wait::until_true("the directory has left", LIMIT, || Ok(held.path()?.as_ref() != Some(&run.here)))?;
+    fs::rename(outside.join("project"), exported.there.join("project"))?;
+    await_path(&held, Some(&exported.here.join("project/run")))
+}
+
 /// The new leader has never heard from the mount about this directory.
 pub(super) fn a_new_leader_reports_moves(cluster: &mut HostCluster, dirs: &Dirs) -> Result<()> {
     fs::create_dir_all(dirs.there.join(START))?;
