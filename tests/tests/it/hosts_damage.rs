@@ -17,6 +17,8 @@ use serde_json::Value;
 use model::{Failures, Model};
 
 const LIMIT: Duration = Duration::from_secs(180);
+/// A fault can miss every file. A run goes on until one has not.
+const MAX_EXTRA_ROUNDS: u64 = 8;
 const HDDS: usize = 5;
 /// The brick that joins the two of the default pool.
 const THIRD_SSD: usize = SSDS + HDDS;
@@ -187,7 +189,11 @@ fn losses_are_errors_and_are_named() -> Result<()> {
     let mut story = Story::start(seed::of_this_run()?)?;
     let mut faults = Vec::new();
     let mut failed_files = 0;
-    for round in 0..setting("BRICKYARD_DAMAGE_ROUNDS", 2)? {
+    let rounds = setting("BRICKYARD_DAMAGE_ROUNDS", 2)?;
+    for round in 0..rounds + MAX_EXTRA_ROUNDS {
+        if round >= rounds && failed_files > 0 {
+            break;
+        }
         if faults.is_empty() {
             let drained = if story.rng.chance(50) { COPIES } else { CODED };
             faults = vec![
