@@ -5,6 +5,7 @@
 //! - [`log_store`] keeps entries and votes in a [`journal`], for as long as [`retention`] decides.
 //! - [`disk_health`] finds a disk that hangs or fills up.
 //! - [`state_machine`] applies the entries, and [`snapshot`] transfers the whole state.
+//! - [`turn`] lets one joining host at a time become a server.
 //! - [`recover`] turns the last surviving server into a cluster of one.
 //!
 //! ```text
@@ -28,13 +29,15 @@ mod requests;
 mod retention;
 pub mod snapshot;
 pub mod state_machine;
+mod turn;
 pub mod types;
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use crate::coherence::Coherence;
 use crate::context::Context;
 use crate::raft::raft_log::RaftLog;
+use crate::raft::turn::Turn;
 
 /// The directory of the journal, in a namespace directory.
 pub const LOG_DIR: &str = "log";
@@ -47,10 +50,11 @@ pub(crate) struct Servers {
     coherence: Arc<Coherence>,
     /// The replicated log. A server that runs without Raft has none.
     raft: Option<Arc<RaftLog>>,
+    turn: Mutex<Turn>,
 }
 
 impl Servers {
     pub(crate) fn new(ctx: Arc<Context>, coherence: Arc<Coherence>, raft: Option<Arc<RaftLog>>) -> Self {
-        Self { ctx, coherence, raft }
+        Self { ctx, coherence, raft, turn: Mutex::default() }
     }
 }

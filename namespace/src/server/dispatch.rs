@@ -225,6 +225,7 @@ impl Namespace {
             C::Servers => Ok(ClusterReply::Servers(self.ctx.servers())),
             C::QuorumStatus { map } => Ok(self.servers.quorum_status(map)),
             C::AddServer { id, endpoint } => self.servers.add_server(id, endpoint).await,
+            C::TakeTurn(_) => Ok(self.servers.take_turn(peer.identity.node)),
             C::RemoveServer { id } => self.servers.remove_server(id).await,
             C::TransferLeadership { id } => self.servers.transfer_leadership(id).await,
             C::Upgrade(request) => self.upgrade.serve(request.0).await,

@@ -83,6 +83,7 @@ fn role_allows(role: Role, request: &MetaRequest) -> bool {
         MetaRequest::Cluster(C::Credentials(CredentialRequest::Renew(_))) => true,
         MetaRequest::Cluster(C::Credentials(_)) => role == Role::Admin,
         MetaRequest::Cluster(C::AddServer { .. }) => matches!(role, Role::Namespace | Role::Admin),
+        MetaRequest::Cluster(C::TakeTurn(_)) => role == wire::host_token::HOST_ROLE,
         MetaRequest::Cluster(C::Servers | C::QuorumStatus { .. } | C::Clock(_)) => true,
         MetaRequest::Cluster(C::Authority) => role == Role::Namespace,
         MetaRequest::Cluster(C::GetMap { .. } | C::Status | C::LockWaiters) => true,

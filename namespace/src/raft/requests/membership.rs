@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
+use wire::id::NodeId;
 use wire::meta::{ClusterReply, ServerRejection};
 use wire::net::{Endpoint, Role};
 use wire::status::Status;
@@ -12,6 +13,7 @@ use wire::timing::LEASE_AT_LEADER;
 use crate::config::ServerId;
 use crate::raft::Servers;
 use crate::raft::raft_log::MembershipError;
+use crate::sync::lock;
 
 /// Longer than a leadership transfer can take, even one that appears to have failed.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(20);
@@ -23,6 +25,15 @@ impl Servers {
             return Ok(ClusterReply::ServerRejected(ServerRejection::Standalone));
         };
         reply("add", id, raft.add(id, endpoint).await)
+    }
+
+    /// Gives a joining host the turn to become a server.
+    pub(crate) fn take_turn(&self, node: NodeId) -> ClusterReply {
+        let voters = self.ctx.servers().iter().filter(|server| server.votes).count();
+        match lock(&self.turn).take(node, voters, Instant::now()) {
+            true => ClusterReply::Done,
+            false => ClusterReply::ServerRejected(ServerRejection::TimedOut),
+        }
     }
 
     /// Removes a server.

@@ -303,6 +303,9 @@ pub enum ClusterRequest {
     ReportLoss(Added<5, super::LossReport>),
     /// Gives an order for a host or for background work. -> `Done` or `Rejected`
     Order(Added<5, super::Order>),
+    /// Asks for the turn to become a namespace server, which one joining host has at a time. -> `Done`, or
+    /// `ServerRejected(TimedOut)` while another host has it
+    TakeTurn(Added<5, ()>),
 }
 
 #[cfg(test)]
