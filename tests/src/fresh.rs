@@ -76,10 +76,19 @@ impl Fresh {
 
     /// Runs a script in `/srv`, and answers the calls of `systemctl` meanwhile.
     pub fn run(&mut self, name: &str, script: &str) -> Result<Done> {
-        let run = self.machine(name)?.run("bash").args(["-ec", &format!("cd /srv\n{script}")]).limit(LIMIT);
-        let running = std::thread::spawn(|| run.run());
-        // The script has its own deadline.
-        while !running.is_finished() {
+        self.run_at_once(&[name], script)?.pop().context("no result")
+    }
+
+    /// The same on several hosts at once.
+    pub fn run_at_once(&mut self, names: &[&str], script: &str) -> Result<Vec<Done>> {
+        let mut running = Vec::new();
+        for name in names {
+            let run =
+                self.machine(name)?.run("bash").args(["-ec", &format!("cd /srv\n{script}")]).limit(LIMIT);
+            running.push(std::thread::spawn(|| run.run()));
+        }
+        // Each script has its own deadline.
+        while !running.iter().all(std::thread::JoinHandle::is_finished) {
             for machine in self.machines.values_mut() {
                 for call in Call::waiting(machine)? {
                     let answer = systemctl(machine, &call.line);
@@ -88,7 +97,7 @@ impl Fresh {
             }
             std::thread::sleep(Duration::from_millis(3));
         }
-        running.join().map_err(|_| anyhow!("a panic"))?
+        running.into_iter().map(|script| script.join().map_err(|_| anyhow!("a panic"))?).collect()
     }
 
     /// The output of a script that has to succeed.

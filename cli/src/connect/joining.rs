@@ -208,12 +208,13 @@ async fn redeem(
                     JoinError::Refused(JoinRejection::Busy) => {
                         "; `brickyard namespace list` on a server shows whether the namespace has a leader"
                     }
-                    JoinError::Refused(
-                        JoinRejection::Unknown | JoinRejection::Expired | JoinRejection::UsedUp,
-                    ) if role == HOST_ROLE => " and the role `host`, on a server",
                     _ => "",
                 };
-                return Err(anyhow!("cannot join the cluster: {error}{advice}"));
+                let mut why = error.to_string();
+                if role == HOST_ROLE {
+                    why = why.replace("`brickyard token`", "`brickyard token host` on a server");
+                }
+                return Err(anyhow!("cannot join the cluster: {why}{advice}"));
             }
         }
     }

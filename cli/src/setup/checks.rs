@@ -45,7 +45,6 @@ impl Problems {
 }
 
 pub fn system(problems: &mut Problems) {
-    problems.require(rustix::process::geteuid().is_root(), "only root can set up a host: run this with sudo");
     problems.require(
         Path::new("/run/systemd/system").is_dir(),
         "systemd does not run here: boot the host with it, or use `brickyard up`, which needs no units",
@@ -149,7 +148,7 @@ pub fn servers(problems: &mut Problems, servers: &[SocketAddr]) -> bool {
         problems.0.extend(failures);
         return false;
     }
-    failures.iter().for_each(|failure| eprintln!("brickyard: {failure}"));
+    failures.iter().for_each(|failure| eprintln!("brickyard: warning: {failure}"));
     true
 }
 

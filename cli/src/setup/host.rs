@@ -17,7 +17,7 @@ use super::step;
 use super::summary::{self, Storage};
 
 /// Options of `brickyard setup`.
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 pub struct Options {
     /// Store data on this device, or in this empty directory; repeat it for several
     #[arg(long = "disk", value_name = "DEVICE|DIR")]
@@ -28,7 +28,7 @@ pub struct Options {
     /// The IP address at which other hosts reach this one
     #[arg(long, value_name = "ADDR")]
     pub(super) address: Option<IpAddr>,
-    /// The mount point; use the same on all hosts [default: /mnt/brickyard]
+    /// The mount point, the same on all hosts [default: that of the other hosts, or /mnt/brickyard]
     #[arg(long, value_name = "DIR")]
     pub(super) mount: Option<PathBuf>,
     /// Check the host and print the commands, but change nothing
@@ -57,7 +57,10 @@ impl fmt::Debug for JoinOptions {
 
 /// Keeps a second `setup` or `join` from running. It locks a directory, so that a refused command leaves no file.
 pub(super) fn lock() -> Result<File> {
-    ensure!(rustix::process::geteuid().is_root(), "only root can set up a host: run this with sudo");
+    ensure!(
+        rustix::process::geteuid().is_root(),
+        "only root can change the roles of a host: run this with sudo"
+    );
     let dir = File::open("/var/lib").context("cannot open /var/lib")?;
     dir.try_lock().context("another `brickyard setup` or `brickyard join` is running on this host")?;
     Ok(dir)

@@ -31,6 +31,9 @@ pub struct Options {
     /// An administrator's credential [default: admin.cred in /etc/brickyard or /srv/brickyard/namespace]
     #[arg(long, value_name = "FILE")]
     cred: Option<PathBuf>,
+    /// Do not ask or tell the cluster, for which this host is then lost; for a cluster that you give up
+    #[arg(long, conflicts_with = "cred")]
+    force: bool,
     /// Check the host and print the commands, but change nothing
     #[arg(long)]
     dry_run: bool,
@@ -45,6 +48,14 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     let present = Present::read()?;
     if present.cluster.is_none() {
         println!("this host is in no cluster");
+        return Ok(ExitCode::SUCCESS);
+    }
+    if options.force {
+        let steps = scheduler::forced_steps(&present).into_iter().chain(stop_servers(&present));
+        step::run(&Vec::from_iter(steps.chain(files::steps(&present)?)), options.dry_run)?;
+        if !options.dry_run {
+            println!("this host is in no cluster now; its cluster was not told");
+        }
         return Ok(ExitCode::SUCCESS);
     }
     let admin = admin_credential(options, &present)?;
@@ -62,10 +73,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     let storage_steps = storage.map(|storage| storage.steps(admin.as_deref())).transpose()?;
     let mut steps = scheduler::steps(&present)?;
     steps.extend(storage_steps.into_iter().flatten());
-    steps.extend(present.bricks.iter().map(|brick| disable(&units::brick(&brick.name))));
-    steps.push(disable(units::NAMESPACE));
-    // A removed server has ended by itself, which systemd counts as a failure.
-    steps.push(Step::command(["systemctl", "reset-failed", "brickyard-*"]));
+    steps.extend(stop_servers(&present));
     steps.extend(admin.iter().flat_map(|admin| nodes.iter().map(|node| revoke(admin, *node))));
     steps.extend(files::steps(&present)?);
     step::run(&steps, options.dry_run)?;
@@ -80,6 +88,14 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn stop_servers(present: &Present) -> Vec<Step> {
+    let mut steps = Vec::from_iter(present.bricks.iter().map(|brick| disable(&units::brick(&brick.name))));
+    steps.push(disable(units::NAMESPACE));
+    // A removed server has ended by itself, which systemd counts as a failure.
+    steps.push(Step::command(["systemctl", "reset-failed", "brickyard-*"]));
+    steps
 }
 
 /// The file of an administrator's credential for this host's cluster, if there is one.
@@ -108,7 +124,11 @@ fn read_storage(present: &Present, own: &[Credential]) -> Result<Option<Storage>
         match connection::runtime()?.block_on(async { Admin::new(credential, None)?.status().await }) {
             Ok(status) => return Ok(Some(Storage::new(status, present, own))),
             Err(error) if error.downcast_ref() == Some(&Status::Revoked) => {}
-            Err(error) => return Err(error.context("a host can leave only a cluster that answers")),
+            Err(error) => {
+                return Err(
+                    error.context("only `brickyard leave --force` leaves a cluster that does not answer")
+                );
+            }
         }
     }
     Ok(None)

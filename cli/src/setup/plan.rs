@@ -18,7 +18,7 @@ use super::disk::Disk;
 use super::fstab::Line;
 use super::invitation::Invitation;
 use super::present::{ADMIN_CREDENTIAL, CLIENT_CREDENTIAL, NAMESPACE_DIR, Present, TOKEN_FILE};
-use super::step::{Step, shell_line};
+use super::step::{self, Step, shell_line};
 use super::summary::Storage;
 use super::units::{self, AGENT, DASHBOARD, DEFAULT_MOUNT, MASTER, NODE};
 use crate::connect::{connection, joining};
@@ -29,7 +29,8 @@ use crate::node_admin::own_host;
 pub const NAMESPACE_SERVERS: usize = 3;
 /// The lifetime of the tokens that `setup` makes.
 pub const TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
-const HEARTBEAT_WAIT_LIMIT: Duration = Duration::from_secs(60);
+/// As long as the mount waits for its cluster.
+const HEARTBEAT_WAIT_LIMIT: Duration = Duration::from_secs(600);
 
 /// A disk of `--disk`, with the address of its brick server.
 pub struct NewBrick {
@@ -242,10 +243,12 @@ impl Plan {
             let start = Instant::now();
             while !status.exists() {
                 ensure!(
-                    start.elapsed() < HEARTBEAT_WAIT_LIMIT,
+                    start.elapsed() < HEARTBEAT_WAIT_LIMIT
+                        && step::output(["systemctl", "is-active", "--quiet", AGENT.unit]).is_ok(),
                     "the agent is silent: see `journalctl -u brickyard-agent`"
                 );
-                std::thread::sleep(Duration::from_millis(50));
+                // The pauses grow, so that the polls do not slow a busy host further.
+                std::thread::sleep((start.elapsed() / 10).max(Duration::from_millis(50)));
             }
             Ok(())
         };
@@ -329,7 +332,14 @@ impl Plan {
             let root = Path::new(&root);
             let inventory =
                 if root.exists() { Inventory::load(&Site::open(root)?)? } else { Inventory::default() };
-            Ok(inventory.find(&name).is_some_and(|node| node.mac == mac || node.address == address))
+            let Some(node) = inventory.find(&name) else { return Ok(false) };
+            ensure!(
+                node.mac == mac || node.address == address,
+                "the cluster already has a host {name}, at {}: run `brickyard leave`, rename this one with `hostnamectl \
+                 set-hostname NAME`, and join again; if the other is gone for good, run `brickyard node remove {name}`",
+                node.address
+            );
+            Ok(true)
         }))
     }
 }

@@ -5,10 +5,11 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use wire::map::BrickInfo;
-use wire::meta::{ClusterReply, ClusterRequest, Timestamp};
+use wire::meta::{ClusterReply, ClusterRequest, ClusterStatus, SessionStatus, Timestamp};
 use wire::version::Added;
 
 use super::checks::{self, Problems};
@@ -17,13 +18,15 @@ use super::host::Options;
 use super::invitation::Invitation;
 use super::plan::{NAMESPACE_SERVERS, NewBrick, Plan, TokenSource};
 use super::present::{ADMIN_CREDENTIAL, CLIENT_CREDENTIAL, Present};
-use super::units;
+use super::{fstab, units};
 use crate::connect::address::NAMESPACE_PORT;
-use crate::connect::connection;
+use crate::connect::connection::{self, Admin};
 
 /// The port of the brick server of `disk1`. Further disks get the following ones.
 const FIRST_BRICK_PORT: u16 = 7100;
-pub const NEEDS_TOKEN: &str = "give a token: `brickyard token host` on the first host makes one";
+const TURN_POLL_PERIOD: Duration = Duration::from_millis(500);
+pub const NEEDS_TOKEN: &str =
+    "give a token: `brickyard token host` on a host with a namespace server makes one";
 
 /// How the host gets into its cluster.
 pub struct Origin {
@@ -34,10 +37,8 @@ pub struct Origin {
 
 /// Runs the checks. Unless this is a dry run, it then takes the host's use of the token, if a step needs that.
 pub fn choose(options: &Options, present: Present, Origin { is_first, invitation }: Origin) -> Result<Plan> {
-    let mut servers = present.servers.clone();
-    servers.extend(
-        invitation.iter().flat_map(|given| &given.servers).filter(|one| !present.servers.contains(one)),
-    );
+    // A credential goes on naming servers that have left.
+    let mut servers = invitation.as_ref().map_or(&present.servers, |given| &given.servers).clone();
     let mut problems = Problems::default();
     checks::system(&mut problems);
     problems.note(checks::host_name());
@@ -54,16 +55,19 @@ pub fn choose(options: &Options, present: Present, Origin { is_first, invitation
     let own = present.namespace.as_ref().map_or(SocketAddr::new(address, NAMESPACE_PORT), |own| own.listen);
     let is_namespace_server = is_first || present.has_namespace_credential;
     let can_administer = is_first || (present.namespace.is_some() && Path::new(ADMIN_CREDENTIAL).exists());
-    let needs_token = !bricks.iter().all(NewBrick::exists) || !Path::new(CLIENT_CREDENTIAL).exists();
+    let has_disk = !bricks.is_empty() || !present.bricks.is_empty();
+    let is_candidate =
+        has_disk && !is_namespace_server && invitation.as_ref().is_some_and(|given| given.may_administer);
+    let has_role =
+        |servers: &[SocketAddr]| is_namespace_server || (is_candidate && servers.len() < NAMESPACE_SERVERS);
+    let needs_token = !bricks.iter().all(NewBrick::exists)
+        || !Path::new(CLIENT_CREDENTIAL).exists()
+        || (is_candidate && has_role(&servers));
     let token = match (needs_token, can_administer) {
         (false, _) => TokenSource::Unneeded,
         (true, true) => TokenSource::Own,
         (true, false) => TokenSource::Given(invitation.context(NEEDS_TOKEN)?),
     };
-    let is_candidate =
-        !bricks.is_empty() && matches!(&token, TokenSource::Given(given) if given.may_administer);
-    let has_role =
-        |servers: &[SocketAddr]| is_namespace_server || (is_candidate && servers.len() < NAMESPACE_SERVERS);
     if found.is_some() {
         if has_role(&servers) {
             problems.note(checks::port(own, units::NAMESPACE));
@@ -76,27 +80,45 @@ pub fn choose(options: &Options, present: Present, Origin { is_first, invitation
         checks::servers(&mut problems, &servers);
     }
     problems.finish()?;
+    warn_of_unmounted_disks(&bricks)?;
 
     if let TokenSource::Given(invitation) = &token
         && !options.dry_run
     {
-        servers = connection::runtime()?.block_on(admit(invitation, address, &present))?;
+        let runtime = connection::runtime()?;
+        let (admin, status) = runtime.block_on(admit(invitation, address, &present))?;
+        if let Some(usual) = usual_mount(&status.sessions, &mount).filter(|_| present.mount.is_none()) {
+            ensure!(
+                options.mount.is_none(),
+                "the other hosts mount the cluster on {usual}: leave out --mount"
+            );
+            let options = Options { mount: Some(usual.into()), ..options.clone() };
+            return choose(&options, present, Origin { is_first, invitation: Some(invitation.clone()) });
+        }
+        if is_candidate {
+            runtime.block_on(await_turn(&admin))?;
+        }
+        servers = runtime.block_on(admin.voters())?;
     }
     let namespace = has_role(&servers).then_some(own);
     servers.extend(namespace.filter(|own| !servers.contains(own)));
     Ok(Plan { present, is_first, address, namespace, servers, bricks, mount, token })
 }
 
-/// Takes the host's use of the token, and compares its clock and name with the cluster's. Returns the namespace servers.
-async fn admit(invitation: &Invitation, address: IpAddr, present: &Present) -> Result<Vec<SocketAddr>> {
+/// Takes the host's use of the token, and compares its clock and name with the cluster's.
+async fn admit(
+    invitation: &Invitation,
+    address: IpAddr,
+    present: &Present,
+) -> Result<(Admin, ClusterStatus)> {
     let admin = invitation.connect().await?;
     let asked = Timestamp::now();
     match admin.cluster(ClusterRequest::Clock(Added(None))).await? {
         ClusterReply::Clock(Added(reading)) => checks::clock(reading.offset_ms(asked, Timestamp::now()))?,
         other => bail!("unexpected reply from the namespace: {other:?}"),
     }
+    let status = admin.status().await?;
     if present.cluster.is_none() {
-        let status = admin.status().await?;
         let is_elsewhere =
             |brick: &&BrickInfo| brick.endpoint.address().is_none_or(|there| there.ip() != address);
         let servers = status.map.bricks.values().filter(is_elsewhere).map(|brick| brick.host.clone());
@@ -104,7 +126,43 @@ async fn admit(invitation: &Invitation, address: IpAddr, present: &Present) -> R
             status.sessions.iter().filter(|session| session.is_alive).map(|session| session.host.clone());
         checks::name_is_free(&checks::host_name()?, &servers.chain(clients).collect::<Vec<_>>())?;
     }
-    admin.voters().await
+    Ok((admin, status))
+}
+
+/// The most frequent mount point in the cluster, unless some host has `own`. Jobs and homes need the same on all hosts.
+fn usual_mount<'a>(sessions: &'a [SessionStatus], own: &str) -> Option<&'a str> {
+    let live = sessions.iter().filter(|session| session.is_alive && session.mount.starts_with('/'));
+    let mounts: Vec<&str> = live.map(|session| &*session.mount).collect();
+    let count = |mount: &&str| mounts.iter().filter(|other| *other == mount).count();
+    mounts.iter().copied().max_by_key(count).filter(|_| !mounts.contains(&own))
+}
+
+/// Names the disks of earlier runs that are not mounted, and that this run does not mount.
+fn warn_of_unmounted_disks(bricks: &[NewBrick]) -> Result<()> {
+    let mounts = files::mounts::read()?;
+    for line in fstab::ours()?.iter().filter(|line| line.kind != "brickyard") {
+        let mut dirs =
+            mounts.iter().map(|mount| &mount.path).chain(bricks.iter().map(|brick| &brick.disk.dir));
+        if !dirs.any(|dir| *dir == line.target) {
+            let dir = line.target.display();
+            eprintln!(
+                "brickyard: warning: the disk {dir} is not mounted, so its brick is down: run `mount {dir}`"
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Waits until no other host is about to become a namespace server, or until the cluster has enough of them.
+async fn await_turn(admin: &Admin) -> Result<()> {
+    while admin.voters().await?.len() < NAMESPACE_SERVERS {
+        match admin.cluster(ClusterRequest::TakeTurn(Added(()))).await? {
+            ClusterReply::Done => break,
+            ClusterReply::ServerRejected(_) => tokio::time::sleep(TURN_POLL_PERIOD).await,
+            other => bail!("unexpected reply from the namespace: {other:?}"),
+        }
+    }
+    Ok(())
 }
 
 /// That of an earlier run, or else that of `--mount`.

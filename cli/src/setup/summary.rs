@@ -9,11 +9,14 @@ use super::invitation::Invitation;
 use super::plan::{NAMESPACE_SERVERS, TOKEN_LIFETIME};
 use super::present::{ADMIN_CREDENTIAL, CLIENT_CREDENTIAL};
 use crate::connect::connection::{self, Admin};
+use crate::connect::quorum;
 use crate::term::show::counted;
 
 /// The cluster's redundancy.
 pub struct Storage {
     namespace_servers: usize,
+    /// What is wrong with those, with the remedies.
+    notes: Vec<String>,
     pub hosts_with_bricks: usize,
     /// Of the pool `default`.
     copies: u8,
@@ -28,6 +31,7 @@ impl Storage {
         let hosts: BTreeSet<_> = status.map.bricks.values().map(|brick| &brick.host).collect();
         Ok(Storage {
             namespace_servers: status.servers.len(),
+            notes: quorum::notes(&status.servers),
             hosts_with_bricks: hosts.len(),
             copies: status.map.replicas,
         })
@@ -50,11 +54,14 @@ pub fn print(is_first: bool) -> Result<()> {
         counted(storage.hosts_with_bricks, "host", "hosts"),
     );
     if storage.lacks_copy() {
-        println!("For a second copy, run on the first host: brickyard pool set default --copies 2");
+        println!(
+            "For a second copy, run on a host with a namespace server: brickyard pool set default --copies 2"
+        );
     }
     let missing = NAMESPACE_SERVERS.saturating_sub(storage.namespace_servers);
-    if missing == 0 && storage.copies > 1 {
-        println!("It survives the loss of one host once `brickyard status` says healthy.");
+    storage.notes.iter().for_each(|note| println!("Warning: {note}"));
+    if missing == 0 && storage.copies > 1 && storage.notes.is_empty() {
+        println!("It survives the loss of one host once `brickyard status` on a server says healthy.");
     }
     if missing > 0 && is_first {
         let invitation =
@@ -63,9 +70,12 @@ pub fn print(is_first: bool) -> Result<()> {
         println!("Next, run this on {servers} within an hour. Keep the token secret.");
         println!("  brickyard join {invitation} --disk DEVICE --format");
     } else if missing > 0 {
-        println!("Next, join another server with --disk. It takes three to survive the loss of one.");
+        println!(
+            "It takes three to survive the loss of one. Next, run `brickyard join` on a host with a disk, with a \
+             token from `brickyard token host`."
+        );
     } else {
-        println!("Next, add a user: brickyard user add NAME --ssh-key FILE");
+        println!("To add a user: brickyard user add NAME --ssh-key FILE");
     }
     if storage.hosts_with_bricks == 0 {
         println!("Then run `brickyard setup` here again, for the mount and the scheduler.");

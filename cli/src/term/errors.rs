@@ -64,9 +64,19 @@ pub fn usage_error(error: &clap::Error, command: &Command, args: &[OsString]) ->
     let text = condensed(&error.render().to_string());
     let mut what = text.replace(CLUSTER_USAGE, CLUSTER_HELP);
     if error.kind() == ErrorKind::MissingRequiredArgument && text.contains("--cred <FILE>") {
-        what.push_str(&format!("; you have no default admin.cred on this host; {NO_CLUSTER}"));
+        let advice = match has_joined() {
+            true => "run this as root on a host with a namespace server",
+            false => NO_CLUSTER,
+        };
+        what.push_str(&format!("; you have no default admin.cred on this host; {advice}"));
     }
     Some(format!("{what}; see \"{} --help\"", subcommand_path(command, args)))
+}
+
+/// Whether this host mounts a cluster at boot. Any user can find that out.
+fn has_joined() -> bool {
+    let is_ours = |line: &str| !line.starts_with('#') && line.split_whitespace().nth(2) == Some("brickyard");
+    std::fs::read_to_string("/etc/fstab").is_ok_and(|table| table.lines().any(is_ours))
 }
 
 /// Clap's message without the usage text. Of the tips it keeps only those that suggest a similar name.

@@ -14,11 +14,11 @@ cat >killer <<'END'
 #!/bin/bash
 PATH=${PATH#*:}; call="${0##*/} $*"
 "${0##*/}" "$@" || exit
-case $call in *" is-"*|*namespace.removed*) exit;; esac
+case $call in *" is-"*|*" -sel"|*namespace.removed*) exit;; esac
 grep -qxF -- "$call" /srv/tries || { echo "$call" >>/srv/tries; kill -9 $PPID; }
 END
 chmod +x killer
-for name in systemctl env umount mkdir mv rm; do ln -s ../killer killers/$name; done
+for name in systemctl env umount mkdir find mv rm; do ln -s ../killer killers/$name; done
 until PATH=/srv/killers:$PATH brickyard leave; do [ $? = 137 ] || exit 1; done
 "#;
 
@@ -37,15 +37,10 @@ fn hosts_leave_safely_and_join_again() -> Result<()> {
     let restricted = hosts.sh("server1", "brickyard token host --no-admin")?;
     hosts.sh("server4", &format!("brickyard join {restricted} {DISK}"))?;
 
-    // Two servers join at the same time.
     let token = hosts.sh("server1", "brickyard token host --uses 2")?;
-    hosts.sh(
-        "server2",
-        &format!("(set +e; brickyard join {token} {DISK}; echo exit $?) >log 2>&1 </dev/null &"),
-    )?;
-    hosts.sh("server3", &format!("brickyard join {token} {DISK}"))?;
-    hosts.until("server2", "cat log", "exit")?;
-    has(&hosts.sh("server2", "cat log")?, "exit 0")?;
+    for done in hosts.run_at_once(&["server2", "server3"], &format!("brickyard join {token} {DISK}"))? {
+        done.success()?;
+    }
     hosts.until("server2", HEALTH, "\"healthy\"")?;
 
     hosts.sh("server1", "qsub -b y -q all.q@server1 -wd /mnt/brickyard sleep 1000")?;
@@ -53,12 +48,15 @@ fn hosts_leave_safely_and_join_again() -> Result<()> {
     has(&hosts.refusal("server1", "brickyard leave")?, "`qdel 1`")?;
     hosts.sh("server1", "qdel 1; while qstat | grep -q sleep; do sleep 0.2; done")?;
     has(&hosts.refusal("server1", "cd /mnt/brickyard; brickyard leave")?, "run `cd` first")?;
+    let while_used = "(cd /mnt/brickyard; exec sleep 100) >/dev/null 2>&1 & trap 'kill $!; wait' EXIT
+                      until grep -q sleep /proc/$!/comm; do :; done; brickyard leave";
+    has(&hosts.refusal("server1", while_used)?, "(sleep) first")?;
     let plan = hosts.sh("server1", "brickyard leave --dry-run")?;
     eprintln!("{plan}");
     has(&plan, "brickyard brick drain 0 --wait")?;
     hosts.sh("server1", &format!("systemctl is-active brickyard-agent; {READ}"))?;
 
-    hosts.sh("server1", INTERRUPTED_LEAVE)?;
+    has(&hosts.sh("server1", INTERRUPTED_LEAVE)?, "the other two both have to run")?;
     ensure!(hosts.machine("server1")?.services().is_empty());
     hosts.sh("server1", "! grep ' brickyard ' /etc/fstab /proc/mounts")?;
     hosts.sh(
@@ -80,15 +78,17 @@ fn hosts_leave_safely_and_join_again() -> Result<()> {
     let refusal = hosts.refusal("server4", "brickyard leave")?;
     hosts.sh("server3", refusal.split('`').nth(1).unwrap_or("false"))?;
     let output = hosts.sh("server4", "brickyard leave")?;
+    hosts.sh("server4", "! ls brickyard/disk1 | grep -v '^removed-brick-\\|^lost+found'")?;
     hosts.sh("server3", output.split_once("on a server: ").map_or("false", |(_, command)| command))?;
     ensure!(
         hosts.sh("server3", "brickyard credential list | grep server4 | grep -vc revoked || true")? == "0"
     );
     has(&hosts.refusal("server3", "brickyard leave")?, "the data needs this host")?;
 
-    let token = hosts.sh("server3", "brickyard token host --uses 2")?;
-    has(&hosts.sh("server4", &format!("brickyard join {token}; brickyard leave"))?, "has left")?;
-    hosts.sh("server1", &format!("brickyard join {token} {DISK}; {READ}"))?;
+    let token = hosts.sh("server3", "brickyard token host")?;
+    let restricted = hosts.sh("server3", "brickyard token host --no-admin")?;
+    hosts.sh("server1", &format!("brickyard join {restricted} {DISK}; {READ}"))?;
+    has(&hosts.sh("server1", &format!("brickyard join {token}"))?, "3 namespace servers")?;
     hosts.sh("server1", "qsub -sync y -b y -q all.q@server1 -wd /mnt/brickyard true")?;
     hosts.until("server1", HEALTH, "\"healthy\"")
 }

@@ -4,9 +4,10 @@ use std::os::unix::process::ExitStatusExt;
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
-use brickyard_tests::figure;
 use brickyard_tests::fresh::Fresh;
 use brickyard_tests::page::{Step, steps};
+use brickyard_tests::test_dir::sized;
+use brickyard_tests::{figure, seed};
 use serde_json::{Value, json};
 
 const DISK: &str = "--disk /dev/sdb --format";
@@ -81,7 +82,7 @@ fn the_first_page_gives_a_cluster_that_survives_its_first_host() -> Result<()> {
     Ok(())
 }
 
-/// Stands in for each program of a step. It kills its caller before the step, then during it, and then after it.
+/// Stands in for each program of a step. At each try of the step, it kills its caller at the next moment in `/srv/moments`.
 const KILLER: &str = r#"
 mkdir killers; touch tries self
 cat >killer <<'END'
@@ -89,13 +90,13 @@ cat >killer <<'END'
 PATH=${PATH#*:}; name=${0##*/}; [ $name != self ] || name=brickyard
 case "$*" in is-*|-V|*/proc/*) exec $name "$@";; esac
 echo "$name $*" >>/srv/tries
-case $(grep -cxF -- "$name $*" /srv/tries)-$name in
-  1-*) ;;
-  2-brickyard)
+case $(sed -n "$(grep -cxF -- "$name $*" /srv/tries)p" /srv/moments)-$name in
+  before-*) ;;
+  during-brickyard)
     $name "$@" &
     if [ $1 = init ]; then until [ -e /srv/brickyard/namespace/ca.pem ]; do :; done; else sleep 0.03; fi
     kill -9 $!; wait;;
-  [23]-*) $name "$@";;
+  during-*|after-*) $name "$@";;
   *) exec $name "$@";;
 esac
 kill -9 $PPID
@@ -110,6 +111,10 @@ fn despite_kills(hosts: &mut Fresh, name: &str, args: &str) -> Result<String> {
     ensure!(token_in(&plan).is_none(), "{plan}");
     hosts.sh(name, "test ! -e /etc/brickyard -a ! -s /etc/fstab -a ! -e /srv/brickyard/namespace; cmp -n 64M /dev/sdb /dev/zero")?;
     hosts.sh(name, KILLER)?;
+    let all = ["before", "during", "after"];
+    let one = [all[seed::of_this_run()? as usize % all.len()]];
+    let moments = sized(&one[..], &all)?;
+    hosts.sh(name, &format!("printf '%s\\n' {} >moments", moments.join(" ")))?;
     // The program starts itself by its own path, so the killer covers that path once the program is open.
     let script = format!(
         "umount -q self || true; umount -q self || true
@@ -203,12 +208,17 @@ fn hosts_and_disks_are_added_later_but_not_with_a_used_or_expired_token() -> Res
     hosts.sh("server3", "test ! -s /etc/fstab -a -z \"$(find /etc/brickyard /srv/brickyard -type f)\"; cmp -n 64M /dev/sdb /dev/zero")?;
 
     let token = hosts.sh("server2", "brickyard token host --no-admin")?;
-    let join = format!("brickyard join {token} {mount}");
+    let join = format!("brickyard join {token}");
+    has(
+        &hosts.refusal("server3", &format!("{join} --mount /mnt/other"))?,
+        "on /mnt/data: leave out --mount",
+    )?;
     has(&hosts.refusal("server3", &format!("hostname server2; {join}"))?, "already has a host server2")?;
     hosts.sh("server3", &format!("hostname server3; {join}; qhost | grep server3"))?;
     let job = "cd /mnt/data; qsub -sync y -cwd -b y -q all.q@server3 -o out hostname >&2; cat out";
     hosts.until("server1", job, "server3")?;
     has(&hosts.refusal("server3", &format!("brickyard join {DISK}"))?, "give a token")?;
+    has(&hosts.run("server3", "brickyard status")?.error_text(), "on a host with a namespace server")?;
     has(&hosts.sh("server3", &format!("{join} {DISK}"))?, "brickyard pool set default --copies 2")?;
     hosts.sh("server3", "test ! -e /srv/brickyard/namespace")?;
 
@@ -218,4 +228,34 @@ fn hosts_and_disks_are_added_later_but_not_with_a_used_or_expired_token() -> Res
     )?;
     has(&hosts.sh("server1", &format!("brickyard setup {DISK}"))?, "2 copies of the data on 3 hosts")?;
     hosts.until("server1", HEALTH, "\"healthy\"")
+}
+
+#[test]
+fn servers_that_join_at_once_give_three_namespace_servers() -> Result<()> {
+    let mut hosts = Fresh::new(5)?;
+    hosts.sh("server1", &format!("brickyard setup {DISK}"))?;
+    let token = hosts.sh("server1", "brickyard token host --uses 3")?;
+    let mistake = format!("brickyard setup {DISK}; brickyard leave");
+    has(&hosts.refusal("server2", &mistake)?, "`brickyard leave --force`")?;
+    hosts.sh("server2", "brickyard leave --force")?;
+    for done in
+        hosts.run_at_once(&["server2", "server3", "server4"], &format!("brickyard join {token} {DISK}"))?
+    {
+        done.success()?;
+    }
+    has(
+        &hosts.sh("server1", "brickyard setup")?,
+        "3 namespace servers, and keeps 2 copies of the data on 4 hosts",
+    )?;
+
+    // A host that is switched off keeps its name.
+    hosts.sh(
+        "server1",
+        "brickyard node add absent --mac 02:00:00:00:00:99 --address 10.77.0.99 --group workers",
+    )?;
+    let token = hosts.sh("server1", "brickyard token host --no-admin")?;
+    has(&hosts.refusal("server5", &format!("hostname absent; brickyard join {token}"))?, "at 10.77.0.99")?;
+    hosts.sh("server5", "brickyard leave")?;
+    let nodes = hosts.sh("server1", "brickyard node list")?;
+    ["absent", "server2", "server3", "server4"].iter().try_for_each(|name| has(&nodes, name))
 }

@@ -1,8 +1,8 @@
 //! The steps that clear this host's files for another `join`. The servers' files stay on their disks.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use store::dir::{NODE_DIR, REMOVED_PREFIX};
 
 use crate::connect::joining::HOST_KEY;
@@ -11,6 +11,9 @@ use crate::setup::present::{Brick, CLIENT_CREDENTIAL, NAMESPACE_DIR, Present, TO
 use crate::setup::step::{Step, shell_line};
 use crate::setup::units::{AGENT, DASHBOARD, MASTER, NODE};
 use crate::setup::{disk, fstab};
+
+/// The state of the agent and of the dashboard, which is valid only in its own cluster.
+const DAEMON_DIRS: [&str; 2] = ["/var/lib/brickyard/agent", "/var/lib/brickyard/alerts"];
 
 pub fn brick_dir(brick: &Brick) -> BrickDir {
     BrickDir { dir: Path::new(disk::ROOT).join(&brick.name), brick: None }
@@ -29,6 +32,9 @@ pub fn steps(present: &Present) -> Result<Vec<Step>> {
     steps.extend(own.filter(|file| Path::new(file).exists()).map(|file| Step::command(["rm", file])));
     steps.push(Step::command(["systemctl", "daemon-reload"]));
     let stamp = jiff::Timestamp::now().strftime("%Y%m%d-%H%M%S").to_string();
+    for dir in DAEMON_DIRS.into_iter().filter(|dir| Path::new(dir).exists()) {
+        steps.push(Step::command(["mv", "-T", dir, &format!("{dir}.removed-{stamp}")]));
+    }
     for brick in &present.bricks {
         steps.extend(move_brick(&brick_dir(brick))?);
     }
@@ -42,18 +48,19 @@ pub fn steps(present: &Present) -> Result<Vec<Step>> {
 }
 
 /// Moves the files of a brick into a subdirectory. The server's credential names that, and goes last.
-fn move_brick(brick: &BrickDir) -> Result<[Step; 2]> {
+fn move_brick(brick: &BrickDir) -> Result<[Step; 3]> {
     let node = brick.credential()?.map(|credential| credential.identity().node.to_string());
-    let aside = brick.dir.join(format!("{REMOVED_PREFIX}{}", node.unwrap_or_default()));
-    let entries = brick.dir.read_dir().and_then(Iterator::collect::<std::io::Result<Vec<_>>>);
-    let mut words: Vec<PathBuf> = vec!["mv".into(), "-t".into(), aside.clone()];
-    for entry in entries.with_context(|| format!("cannot read {}", brick.dir.display()))? {
-        let name = entry.file_name().to_string_lossy().into_owned();
-        if !name.starts_with(REMOVED_PREFIX) && ![NODE_DIR, "lost+found"].contains(&&*name) {
-            words.push(entry.path());
-        }
-    }
-    words.push(brick.dir.join(NODE_DIR));
-    let note = format!("the files of the removed brick are in {}", aside.display());
-    Ok([Step::command([Path::new("mkdir"), Path::new("-p"), &aside]), Step::command(words).says(note)])
+    let dir = brick.dir.display().to_string();
+    let aside = format!("{dir}/{REMOVED_PREFIX}{}", node.unwrap_or_default());
+    // The brick server creates files until it has stopped, so `find` lists them only then.
+    let removed = format!("{REMOVED_PREFIX}*");
+    let mut find = vec!["find", &dir, "-mindepth", "1", "-maxdepth", "1"];
+    find.extend([&*removed, NODE_DIR, "lost+found"].into_iter().flat_map(|name| ["!", "-name", name]));
+    find.extend(["-exec", "mv", "-t", &aside, "{}", "+"]);
+    let note = format!("the files of the removed brick are in {aside}");
+    Ok([
+        Step::command(["mkdir", "-p", &aside]),
+        Step::command(find),
+        Step::command(["mv", "-t", &aside, &format!("{dir}/{NODE_DIR}")]).says(note),
+    ])
 }

@@ -82,7 +82,11 @@ impl Storage {
                     .unless(follows),
             );
             let remove = as_admin(&["brickyard", "namespace", "remove", &format!("{:016x}", server.id)]);
-            steps.push(remove.says("namespace server: removed"));
+            let note = match self.status.servers.iter().filter(|server| server.votes).count() {
+                3 => "; the other two both have to run until a third has joined",
+                _ => "",
+            };
+            steps.push(remove.says(format!("namespace server: removed{note}")));
         }
         Ok(steps)
     }
@@ -97,7 +101,7 @@ impl Storage {
             Some(successor) if well.len() > unwell.len() => Ok(*successor),
             None if unwell.is_empty() => bail!(
                 "this host has the last namespace server, which stores the names of all files: let another server join \
-                 first, with a token from `brickyard token host`"
+                 first, with a token from `brickyard token host`; or give up the cluster with `brickyard leave --force`"
             ),
             _ => bail!(
                 "the other namespace servers would have no quorum: `brickyard namespace list` shows which to start first, \

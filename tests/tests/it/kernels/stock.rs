@@ -105,9 +105,11 @@ impl Stock {
         ensure!(self.qemu.is_none(), "the guest runs already");
         let (dir, package, kernel) = (self.dir.display(), self.package.display(), self.image.join(linux));
         let card = self.host.address().to_string().rsplit('.').next().context("no address")?.parse::<u8>()?;
+        // The guests with a data disk run in pairs.
+        let cores = if self.has_data_disk { 1 } else { 2 };
         // Nehalem has the instructions of x86-64-v2, and no others.
         let mut args = words(&format!(
-            "-M q35 -cpu Nehalem -accel tcg -smp 2 -m 1536 -nodefaults -display none -no-reboot -serial file:{dir}/console \
+            "-M q35 -cpu Nehalem -accel tcg -smp {cores} -m 1536 -nodefaults -display none -no-reboot -serial file:{dir}/console \
              -device virtio-rng-pci -netdev tap,id=net,ifname=tap0,script=no,downscript=no \
              -device virtio-net-pci,netdev=net,romfile=,mac=52:54:00:00:00:{card:02x} -drive if=virtio,format=qcow2,cache=unsafe,file={dir}/disk \
              -drive if=virtio,format=raw,readonly=on,file={package}"
@@ -192,8 +194,8 @@ impl Stock {
     pub fn install(&self) -> Result<()> {
         let size = self.package.metadata()?.len();
         self.sh(&format!(
-            "dd if=/dev/vdb of=/run/brickyard.deb bs=4M count={size} iflag=count_bytes
-             dpkg --install /run/brickyard.deb; rm /run/brickyard.deb; sync"
+            "dd if=/dev/vdb of=/dev/shm/brickyard.deb bs=4M count={size} iflag=count_bytes
+             dpkg --install /dev/shm/brickyard.deb; rm /dev/shm/brickyard.deb; sync"
         ))
         .map(drop)
     }
