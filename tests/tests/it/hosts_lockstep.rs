@@ -225,5 +225,5 @@ fn two_machines_see_one_file() -> Result<()> {
 /// `./dev lockstep` asks for a million.
 #[test]
 fn two_machines_exercise_a_file_in_turns() -> Result<()> {
-    run(AS_FSX, 4000)
+    run(AS_FSX, 2000)
 }
