@@ -90,7 +90,7 @@ pub enum Error {
     #[error("the layers of the file have changed")]
     LayersChanged,
     /// Another client has written to the file, so this client has discarded writes that it could not make in order.
-    #[error("another machine has changed the file, and data written here was discarded; verify the file")]
+    #[error("another host has changed the file, and data written here was discarded; verify the file")]
     Overtaken,
     /// An operation got no reply and may have been applied. The client does not retry it, because that could undo later
     /// changes by other clients.

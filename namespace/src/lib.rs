@@ -1,6 +1,7 @@
 //! The namespace: the metadata service that stores directories, inodes, sessions and the cluster map.
 //!
-//! It never reads or writes a chunk, and it leaves the permissions of users to the client's kernel.
+//! It never reads or writes a chunk. The client's kernel checks the permissions of users, and the namespace repeats the
+//! checks that another host's change could have made stale.
 //!
 //! Each module imports only modules that are above it in this table.
 //!

@@ -41,8 +41,7 @@ pub(crate) fn up<'a>(site: &Site, agents: impl IntoIterator<Item = &'a String>) 
 pub(crate) fn check_unambiguous(site: &Site, nodes: &[&str]) -> Result<()> {
     let agents = all(site)?;
     for node in nodes.iter().filter(|node| agents.matching(node).count() > 1) {
-        find_host(node, &up(site, agents.matching(node))?)
-            .context("give one of the machines another host name")?;
+        find_host(node, &up(site, agents.matching(node))?).context("give one of the hosts another name")?;
     }
     Ok(())
 }

@@ -118,7 +118,7 @@ impl Plan {
     pub fn run(&self, site: &Site, now: bool, stop: &Stop, tell: &mut dyn FnMut(&str)) -> Result<()> {
         ensure!(
             self.unmanaged.is_empty(),
-            "an agent runs without a node's daemon on {}: stop the agent, or list the machine and start brickyard-node there",
+            "an agent runs without a node's daemon on {}: stop the agent, or list the host and start brickyard-node there",
             self.unmanaged.join(",")
         );
         let lock = site.lock_for_reboots()?;

@@ -193,7 +193,7 @@ impl<T: FromStr<Err: fmt::Display>> FromStr for List<T> {
 /// Refuses an address that no machine can have.
 pub(crate) fn check_address(address: std::net::Ipv4Addr) -> Result<()> {
     let is_special = address.is_unspecified() || address.is_multicast() || address.is_broadcast();
-    ensure!(!is_special, "{address} cannot be the address of a machine");
+    ensure!(!is_special, "{address} cannot be the address of a host");
     Ok(())
 }
 

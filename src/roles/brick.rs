@@ -127,7 +127,7 @@ async fn prepare(options: &Options, scanned: Scan) -> Result<Prepared> {
         (Some(listen), _) => reachable(listen)?,
         (None, Some(server)) => server.listen,
         (None, None) => {
-            bail!("give --listen ADDR:PORT: the address at which other machines reach this one")
+            bail!("give --listen ADDR:PORT: the address at which other hosts reach this one")
         }
     };
     let token = options.bricks.token.read()?;

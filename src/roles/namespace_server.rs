@@ -171,7 +171,7 @@ pub fn run(options: &NamespaceOptions) -> Result<ExitCode> {
     let cluster: ClusterId = identity.cluster.parse().with_context(|| format!("{} is damaged", IDENTITY))?;
     if let Some(listen) = options.server.listen.filter(|listen| *listen != identity.listen) {
         bail!(
-            "this cluster's machines expect its namespace at {}, not at {listen}: omit --listen, or change the \
+            "this cluster's hosts expect its namespace at {}, not at {listen}: omit --listen, or change the \
              address with `brickyard namespace move`",
             identity.listen
         );
@@ -220,9 +220,8 @@ pub fn run(options: &NamespaceOptions) -> Result<ExitCode> {
 /// Creates the directory of an additional server, except for the state, which it copies at its first start.
 fn join(dir: &Path, options: &ServerOptions) -> Result<()> {
     let namespaces = addresses(options.join.as_deref().unwrap_or_default())?;
-    let listen = options
-        .listen
-        .context("give --listen ADDR:PORT: the address at which other machines reach this one")?;
+    let listen =
+        options.listen.context("give --listen ADDR:PORT: the address at which other hosts reach this one")?;
     let listen = reachable(listen)?;
     let ours = ["lock", "server.cred", "server.cred.key", "ca.pem", IDENTITY];
     if let Some(what) = dirs::foreign_entry(dir, &ours)? {

@@ -86,7 +86,7 @@ pub fn run(options: &Options) -> Result<()> {
 fn require_nodes(managed: &Inventory) -> Result<()> {
     ensure!(
         !managed.nodes.is_empty(),
-        "this cluster has no managed nodes; upgrade its machines by hand, as \"Rolling upgrade\" in \
+        "this cluster has no managed nodes; upgrade its hosts by hand, as \"Rolling upgrade\" in \
          docs/admin/upgrades.md describes"
     );
     Ok(())

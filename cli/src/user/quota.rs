@@ -265,7 +265,7 @@ fn table(quotas: &[Quota]) -> Table {
 /// The UID for a local user name or a number.
 fn number_of(name: &str) -> Result<u32> {
     let number = name.parse().ok().or_else(|| files::users::number_of(name));
-    number.with_context(|| format!("there is no user {name} on this machine"))
+    number.with_context(|| format!("there is no user {name} on this host"))
 }
 
 #[cfg(test)]

@@ -107,5 +107,5 @@ pub(super) async fn ensure_unmarked(client: &Client, file: &Arc<File>) -> Result
 
 fn warn_of_refusal(file: &File) {
     tracing::warn!(inode = %file.ino(),
-        "refused to use a file that another machine has as shared memory; open an LMDB database for writing on one machine at a time");
+        "refused to use a file that another host has as shared memory; open an LMDB database for writing on one host at a time");
 }

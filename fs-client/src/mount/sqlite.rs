@@ -71,7 +71,7 @@ pub(super) async fn claim(client: &Client, file: &Arc<File>) -> Result<(), Errno
 pub(super) async fn ensure_unclaimed(client: &Client, file: &Arc<File>, action: &str) -> Result<(), Errno> {
     if is_announced_elsewhere(client, file).await.map_err(|error| errno(&error))? {
         tracing::warn!(inode = %file.ino(),
-            "refused to {action} the -shm file of an SQLite database that another machine has open; use journal_mode=DELETE to share a database");
+            "refused to {action} the -shm file of an SQLite database that another host has open; use journal_mode=DELETE to share a database");
         return Err(Errno::BUSY);
     }
     Ok(())

@@ -69,7 +69,7 @@ fn wait_until_closed(addresses: &[SocketAddr]) -> Result<()> {
         while TcpStream::connect_timeout(address, CONNECT_LIMIT).is_ok() {
             ensure!(
                 begun.elapsed() < OTHERS_LIMIT,
-                "the server at {address} has not stopped, so this machine stays on"
+                "the server at {address} has not stopped, so this host stays on"
             );
             std::thread::sleep(5 * PAUSE);
         }

@@ -116,7 +116,7 @@ fn check_machine(source: &Source) -> Result<()> {
     let needs = NEEDS.into_iter().chain(matches!(source, Source::Debian { .. }).then_some(MMDEBSTRAP));
     let missing: Vec<_> =
         needs.filter(|(path, _)| !Path::new(path).exists()).map(|(_, package)| package).collect();
-    ensure!(missing.is_empty(), "this machine lacks some tools: apt-get install {}", missing.join(" "));
+    ensure!(missing.is_empty(), "this host lacks some tools: apt-get install {}", missing.join(" "));
     Ok(())
 }
 

@@ -314,7 +314,7 @@ pub fn run(
             tell(&format!("{}: left out, because its daemon does not run", node.name));
         }
     }
-    ensure!(!nodes.is_empty(), "no node's daemon runs; upgrade the machines by hand");
+    ensure!(!nodes.is_empty(), "no node's daemon runs; upgrade the hosts by hand");
     Disk::default().make_dir(&site.upgrade(), 0o700)?;
     let mut upgrade = Upgrade {
         remote: Remote { site, limit: options.step_limit },

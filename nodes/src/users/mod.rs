@@ -177,7 +177,7 @@ fn choose_gid(group: &AccountName, all: &[Account], owners: &Owners) -> Result<u
     match Group::from_name(group)?.map(|known| known.gid.as_raw()) {
         _ if **group == *USERS.0 => Ok(USERS.1),
         Some(gid) if used.values().any(|used| *used == gid) => {
-            bail!("{group} has the gid {gid} on this machine, which is another group's in the cluster")
+            bail!("{group} has the gid {gid} on this host, which is another group's in the cluster")
         }
         Some(gid) if gid >= NUMBERS.start => Ok(gid),
         Some(_) => bail!("{group} is a system group, whose number can differ from node to node"),
@@ -195,7 +195,7 @@ fn describe(request: &Request, all: &[Account], owners: &Owners, directory: Opti
     let gid = match (directory, &known) {
         (None, _) => choose_gid(&group, all, owners)?,
         (Some(source), None) => {
-            bail!("this machine gets its users from {source}, which has no {name}: add the user there first")
+            bail!("this host gets its users from {source}, which has no {name}: add the user there first")
         }
         (Some(source), Some(user)) => {
             ensure!(

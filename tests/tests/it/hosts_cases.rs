@@ -161,7 +161,7 @@ fn fill_alternate_rows(
 fn two_hosts_that_dirty_one_page_get_an_error() -> Result<()> {
     const ROW: usize = 800;
     let (mut cluster, mounts) = two_mounts()?;
-    cluster.allow_log("another machine has changed mapped pages");
+    cluster.allow_log("another host has changed mapped pages");
     for (name, rows) in [("inline", 4), ("chunk", 64)] {
         let paths = mounts.each_ref().map(|mount| mount.join(name));
         let [first, second] = fill_alternate_rows(&paths, ROW, rows)?;

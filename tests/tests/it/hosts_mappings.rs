@@ -249,7 +249,7 @@ fn locks_order_mappings_and_no_store_is_lost() -> Result<()> {
     let mounts = [cluster.mountpoint().to_owned(), cluster.add_mount()?];
     let synchronous = cluster.add_mount_with(",sync")?;
     cluster.allow_log("WARN");
-    cluster.allow_log("another machine has changed mapped pages");
+    cluster.allow_log("another host has changed mapped pages");
     let check = |name: &str, run: &dyn Fn(&[PathBuf; 2]) -> Result<()>| -> Result<()> {
         let dirs = mounts.each_ref().map(|mount| mount.join(name));
         fs::create_dir(&dirs[0])?;

@@ -289,7 +289,7 @@ fn a_removed_directory_is_there_for_who_has_it() -> Result<()> {
 #[test]
 fn a_mapping_brings_nothing_back_that_was_cut() -> Result<()> {
     let (mut cluster, here, there) = two_mounts()?;
-    cluster.allow_log("another machine has changed mapped pages");
+    cluster.allow_log("another host has changed mapped pages");
     for length in [0, 100] {
         let name = format!("file{length}");
         let ours = open(&here.join(&name))?;

@@ -60,7 +60,7 @@ pub enum JoinError {
     },
     /// The server's certificate is not valid according to this machine's clock.
     #[error(
-        "by this machine's clock the certificate of {to} has expired or is not valid yet: set the clock, and try again"
+        "by this host's clock the certificate of {to} has expired or is not valid yet: set the clock, and try again"
     )]
     OtherTime {
         /// The server.

@@ -393,7 +393,7 @@ fn listen_error(listen: &Endpoint, error: &std::io::Error) -> NetError {
     }
     let detail = match error.kind() {
         std::io::ErrorKind::AddrNotAvailable => {
-            "this machine has no such address: give one that `ip address` shows".to_owned()
+            "this host has no such address: give one that `ip address` shows".to_owned()
         }
         std::io::ErrorKind::PermissionDenied => {
             "ports below 1024 are for root: choose another port or run it as root".to_owned()

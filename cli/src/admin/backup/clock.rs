@@ -13,7 +13,7 @@ pub(super) fn ensure_close(offset_ms: i64) -> Result<()> {
     let side = if offset_ms > 0 { "ahead of" } else { "behind" };
     ensure!(
         seconds <= u64::from(TOLERANCE_S),
-        "this machine's clock is {} {side} the cluster's, so the version would get a wrong date; correct the clock",
+        "this host's clock is {} {side} the cluster's, so the version would get a wrong date; correct the clock",
         units::duration(seconds)
     );
     Ok(())

@@ -102,7 +102,7 @@ impl Directory {
     pub fn open(path: &Path) -> Result<Directory> {
         match std::fs::metadata(path.join("lock")) {
             Err(error) if error.kind() == ErrorKind::NotFound => Err(Error::Config(format!(
-                "{} is not an alerts directory: give --alerts DIR as for `brickyard dashboard`, on its machine; `brickyard up` uses DATA/alerts",
+                "{} is not an alerts directory: give --alerts DIR as for `brickyard dashboard`, on its host; `brickyard up` uses DATA/alerts",
                 path.display()
             ))),
             other => other.map(|_| Directory(path.to_owned())).map_err(failed("open", path)),

@@ -98,7 +98,7 @@ impl Client {
             return Ok(true);
         }
         tracing::error!(inode = %inode.ino, offset, pages = conflicts,
-            "another machine has changed mapped pages that a program here has changed too; they are not written");
+            "another host has changed mapped pages that a program here has changed too; they are not written");
         self.rpc().metrics.lost(conflicts * PAGE_BYTES);
         self.files.update(inode, |state| state.fail(Error::Overtaken));
         // This write-back reports the error, so the next one does not.

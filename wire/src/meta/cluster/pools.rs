@@ -193,7 +193,7 @@ pub enum PoolRejection {
     )]
     BadCode(Code),
     /// The limit for one host is out of range.
-    #[error("with the code {code}, --per-host must be 1 to {m}, or one machine could take too many fragments with it", m = .code.parity)]
+    #[error("with the code {code}, --per-host must be 1 to {m}, or one host could take too many fragments with it", m = .code.parity)]
     BadPerHost {
         /// The code.
         code: Code,
