@@ -31,7 +31,7 @@ pub struct Options {
     /// An administrator's credential [default: admin.cred in /etc/brickyard or /srv/brickyard/namespace]
     #[arg(long, value_name = "FILE")]
     cred: Option<PathBuf>,
-    /// Do not ask or tell the cluster, for which this host is then lost; for a cluster that you give up
+    /// Leave a cluster that you give up, without contacting it; this ends the host's jobs
     #[arg(long, conflicts_with = "cred")]
     force: bool,
     /// Check the host and print the commands, but change nothing
