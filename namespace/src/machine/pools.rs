@@ -50,8 +50,8 @@ fn run(txn: &mut Txn<'_>, op: &PoolOp) -> Result<(), Failure> {
         PoolChange::SetDiskClass { bricks, class } => pools::set_disk_class(txn, bricks, class.as_deref()),
         PoolChange::LoseData(brick) => pools::lose_data(txn, *brick, &[]),
         PoolChange::LoseDataIn(Added((brick, only))) => pools::lose_data(txn, *brick, only),
-        PoolChange::PutClass { name, pool, cold, exists } => {
-            classes::put(txn, name, pool, cold.as_ref(), *exists)
+        PoolChange::PutClass { name, pool, cold, exists, keep_below } => {
+            classes::put(txn, name, pool, cold.as_ref(), keep_below.0, *exists)
         }
         PoolChange::RemoveClass(name) => classes::remove(txn, name),
         PoolChange::SetClass { dir, class } => classes::set(txn, *dir, class.as_deref()),

@@ -11,7 +11,7 @@ use wire::map::{Code, Redundancy};
 use wire::meta::*;
 use wire::net::{Endpoint, Role};
 use wire::status::{FsError, Status};
-use wire::version::{Added, POOLS};
+use wire::version::{Added, POOLS, SMALL_FILE_RULE};
 
 use crate::cluster::{Cluster, call, until};
 use crate::harness::{CLUSTER, ROOT, World, name, new, registration};
@@ -31,7 +31,7 @@ fn set_copies(name: &str, copies: u8) -> PoolChange {
 
 pub fn class(name: &str, pool: &str, cold: Option<&str>) -> PoolChange {
     let cold = cold.map(|pool| (pool.to_owned(), 60));
-    PoolChange::PutClass { name: name.into(), pool: pool.into(), cold, exists: false }
+    PoolChange::PutClass { name: name.into(), pool: pool.into(), cold, exists: false, keep_below: 0.into() }
 }
 
 pub fn set_class(dir: Ino, class: Option<&str>) -> PoolChange {
@@ -108,6 +108,21 @@ fn existing_cluster_becomes_the_pool_default_and_keeps_its_chains() {
     assert_eq!(after.groups_in(PoolId(1)).count(), 8);
     let new = world.file(ROOT, "new");
     assert_eq!(world.attr(new).layout, wire::layout::FileLayout { seed: new.0 as u32, ..layout });
+}
+
+#[test]
+fn rule_for_small_files_waits_for_its_version() {
+    let mut world = finalized();
+    let put = PoolChange::PutClass {
+        name: "data".into(),
+        pool: "default".into(),
+        cold: None,
+        exists: false,
+        keep_below: 1.into(),
+    };
+    assert_eq!(change(&mut world, put.clone()), Err(PoolRejection::NotFinalized));
+    world.op(Op::RaiseVersion(Added(SMALL_FILE_RULE))).unwrap();
+    assert_eq!(change(&mut world, put), Ok(()));
 }
 
 #[test]

@@ -50,6 +50,7 @@ async fn site_with(sweep: Option<Duration>) -> (Cluster, Client, Ino) {
             pool: "default".into(),
             cold: Some(("archive".into(), 86_400)),
             exists: false,
+            keep_below: 0.into(),
         },
         set_class(dir, Some("scratch")),
     ] {

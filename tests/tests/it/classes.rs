@@ -83,6 +83,7 @@ impl Story {
             ("pool create archive --copies 2", "exists already"),
             ("pool remove archive", "in use by the class home"),
             ("class create cold --pool archive", "takes only cold data"),
+            ("class change scratch --keep-below 1M", "has no pool for cold data"),
             ("class remove home", "is set on directories"),
             ("brick set-class hdd 0", "the pool fast needs 3 bricks"),
         ] {
@@ -101,7 +102,8 @@ impl Story {
         ensure!(tolerances == json!([["default", 1], ["single", 0], ["fast", 2], ["archive", 2]]), "{shown}");
         let listed = cluster.json("class list", None)?;
         let expected = json!({
-            "name": "home", "pool": "fast", "cold": "archive", "after_s": 30 * 86_400, "directories": ["/home"],
+            "name": "home", "pool": "fast", "cold": "archive", "after_s": 30 * 86_400, "keep_below_bytes": null,
+            "directories": ["/home"],
         });
         ensure!(listed["classes"].as_array().is_some_and(|all| all.contains(&expected)), "{listed}");
         let line = cluster.run("health storage")?.run()?.text();
@@ -157,6 +159,21 @@ impl Story {
         file.write_all_at(b"later", 5000).and_then(|()| file.sync_all())?;
         bytes[5000..5005].copy_from_slice(b"later");
         ensure_content(&path, &bytes).map(|()| (path, bytes))
+    }
+
+    /// The file has 2 MiB, most of them in the cold pool.
+    fn a_small_file_returns_to_the_fast_pool(&self, path: &Path) -> Result<()> {
+        let cluster = &self.cluster;
+        cluster.each(&["class change home --keep-below 3M", "class change home --after 20d"])?;
+        let report = cluster.json("class apply --cold", Some(path))?;
+        ensure!(report["class"]["keep_below_bytes"] == 3 * MIB, "{report}");
+        ensure!(cluster.files_by_pool(path)? == in_pools([("fast", 1)]));
+        let listed = cluster.run("class list")?.ok()?.text();
+        ensure!(listed.contains("3.0 MiB"), "{listed}");
+        cluster.each(&["class change home --keep-below 0"])?;
+        cluster.json("class apply --cold", Some(path))?;
+        ensure!(cluster.files_by_pool(path)? == in_pools([("archive", 1)]));
+        Ok(())
     }
 
     /// The namespace knows all extents of the first file, but only some of the second. Each is followed by a hole.
@@ -247,6 +264,7 @@ fn pools_and_classes_work_on_one_machine() -> Result<()> {
     story.each_pool_shows_its_space_and_tolerance()?;
     story.copies_and_moves_get_the_new_class()?;
     let (path, bytes) = story.a_conversion_keeps_the_file()?;
+    story.a_small_file_returns_to_the_fast_pool(&path)?;
     story.holes_stay_out_of_the_usage()?;
     story.copies_change_online()?;
     story.a_missing_brick_is_rebuilt()?;

@@ -34,7 +34,13 @@ async fn convert(site: &Site, dir: Ino, redundancy: Redundancy) -> Result<()> {
     let cold = Some(("cold".into(), 86_400));
     for change in [
         PoolChange::CreatePool { name: "cold".into(), disks: None, redundancy },
-        PoolChange::PutClass { name: "class".into(), pool: "default".into(), cold, exists: false },
+        PoolChange::PutClass {
+            name: "class".into(),
+            pool: "default".into(),
+            cold,
+            exists: false,
+            keep_below: 0.into(),
+        },
         PoolChange::SetClass { dir, class: Some("class".into()) },
     ] {
         let reply = site.administer(ClusterRequest::Pools(Added(PoolRequest::Change(change)))).await?;

@@ -14,6 +14,7 @@ use files::units;
 use serde_json::{Value, json};
 use wire::map::ClusterMap;
 use wire::meta::{Class, ClassSetting, PoolChange, PoolRejection, PoolReply, PoolRequest};
+use wire::version::{SMALL_FILE_RULE, Since};
 
 use super::bricks::print_result;
 use super::pools::{ask, change};
@@ -29,7 +30,7 @@ pub enum Command {
     Create(CreateOptions),
     /// Show the classes and their directories
     List(ClusterOptions),
-    /// Change the pools or the age of a class; its files are converted in the background
+    /// Change the pools, the age or the size of a class; its files are converted in the background
     Change(ChangeOptions),
     /// Remove a class that no directory has
     Remove {
@@ -93,13 +94,16 @@ pub struct CreateOptions {
     /// A file is cold when it has not changed for this long, such as 12h or 30d
     #[arg(long, value_name = "TIME", requires = "cold", value_parser = units::parse_nonzero_seconds)]
     after: Option<Duration>,
+    /// Keep files below this size, such as 1M, in the pool for new data at any age
+    #[arg(long, value_name = "SIZE", requires = "cold", value_parser = units::parse_size)]
+    keep_below: Option<u64>,
     #[command(flatten)]
     cluster: ClusterOptions,
 }
 
 /// Options of `brickyard class change`.
 #[derive(Debug, Clone, Args)]
-#[command(group(ArgGroup::new("change").required(true).multiple(true).args(["pool", "cold", "after", "no_cold"])))]
+#[command(group(ArgGroup::new("change").required(true).multiple(true).args(["pool", "cold", "after", "keep_below", "no_cold"])))]
 pub struct ChangeOptions {
     /// The class
     name: String,
@@ -112,8 +116,11 @@ pub struct ChangeOptions {
     /// A file is cold when it has not changed for this long, such as 12h or 30d
     #[arg(long, value_name = "TIME", value_parser = units::parse_nonzero_seconds)]
     after: Option<Duration>,
+    /// Keep files below this size, such as 1M, in the pool for new data at any age; 0 removes the rule
+    #[arg(long, value_name = "SIZE", value_parser = units::parse_size)]
+    keep_below: Option<u64>,
     /// Keep cold data in the pool for new data
-    #[arg(long, conflicts_with_all = ["cold", "after"])]
+    #[arg(long, conflicts_with_all = ["cold", "after", "keep_below"])]
     no_cold: bool,
     #[command(flatten)]
     cluster: ClusterOptions,
@@ -126,10 +133,14 @@ pub struct ChangeOptions {
 pub fn run(command: Command) -> Result<ExitCode> {
     connection::runtime()?.block_on(async {
         match command {
-            Command::Create(CreateOptions { name, pool, cold, after, cluster }) => {
+            Command::Create(CreateOptions { name, pool, cold, after, keep_below, cluster }) => {
                 let (admin, cold) = (Admin::of(&cluster)?, cold.zip(after.map(|age| age.as_secs())));
-                change(&admin, PoolChange::PutClass { name: name.clone(), pool, cold, exists: false })
-                    .await?;
+                let keep_below = gated(&admin.map().await?, keep_below.unwrap_or(0))?;
+                change(
+                    &admin,
+                    PoolChange::PutClass { name: name.clone(), pool, cold, exists: false, keep_below },
+                )
+                .await?;
                 let text =
                     format!("the class {name} is created; `brickyard class set {name} DIR` puts it to use");
                 print_result(&cluster, json!({ "created": name }), &text)
@@ -155,20 +166,39 @@ async fn classes(admin: &Admin) -> Result<(Vec<Class>, Vec<ClassSetting>)> {
     }
 }
 
+/// The size of `--keep-below`, if the cluster version allows it.
+fn gated(map: &ClusterMap, keep_below: u64) -> Result<Since<5, u64>> {
+    ensure!(
+        keep_below == 0 || map.version() >= SMALL_FILE_RULE,
+        "--keep-below needs `brickyard upgrade finalize`"
+    );
+    Ok(Since(keep_below))
+}
+
+/// The size below which a class keeps files in its pool for new data, if it has that rule.
+fn kept_size(class: &Class) -> Option<u64> {
+    Some(*class.keep_below).filter(|bytes| *bytes > 0)
+}
+
 fn as_json(map: &ClusterMap, class: &Class) -> Value {
     json!({
         "name": class.name,
         "pool": name_of(map, class.pool),
         "cold": class.cold.map(|cold| name_of(map, cold.pool)),
         "after_s": class.cold.map(|cold| cold.after_s),
+        "keep_below_bytes": kept_size(class),
     })
 }
 
 async fn list(cluster: &ClusterOptions) -> Result<ExitCode> {
     let admin = Admin::of(cluster)?;
     let ((classes, settings), map) = (classes(&admin).await?, admin.map().await?);
-    let (mut table, mut values) =
-        (Table::new(&["class", "pool", "cold", "after", "directories"]), Vec::new());
+    let shows_sizes = classes.iter().any(|class| kept_size(class).is_some());
+    let mut header = vec!["class", "pool", "cold", "after"];
+    header.extend(shows_sizes.then_some("keep below"));
+    header.push("directories");
+    let mut table = Table::new(&header);
+    let mut values = Vec::new();
     for class in &classes {
         let own = settings.iter().filter(|setting| setting.class == class.name);
         let mut dirs = Vec::from_iter(own.map(|setting| absolute(show::path(&setting.path))));
@@ -176,7 +206,10 @@ async fn list(cluster: &ClusterOptions) -> Result<ExitCode> {
         let (cold, after) = class.cold.map_or(("-".to_owned(), "-".to_owned()), |cold| {
             (name_of(&map, cold.pool), units::duration(cold.after_s))
         });
-        table.row([class.name.clone(), name_of(&map, class.pool), cold, after, dirs.join(", ")]);
+        let mut row = vec![class.name.clone(), name_of(&map, class.pool), cold, after];
+        row.extend(shows_sizes.then(|| kept_size(class).map_or("-".to_owned(), units::size)));
+        row.push(dirs.join(", "));
+        table.row(row);
         let mut value = as_json(&map, class);
         value["directories"] = json!(dirs);
         values.push(value);
@@ -190,7 +223,7 @@ fn absolute(path: String) -> String {
 }
 
 async fn change_class(
-    ChangeOptions { name, pool, cold, after, no_cold, cluster }: ChangeOptions,
+    ChangeOptions { name, pool, cold, after, keep_below, no_cold, cluster }: ChangeOptions,
 ) -> Result<ExitCode> {
     let admin = Admin::of(&cluster)?;
     let ((classes, _), map) = (classes(&admin).await?, admin.map().await?);
@@ -203,9 +236,15 @@ async fn change_class(
         cold.is_some() == after_s.is_some(),
         "the class {name} has no pool for cold data yet: give both --cold and --after"
     );
+    let keep_below = keep_below.or(old_cold.map(|_| *old.keep_below)).unwrap_or(0);
+    ensure!(
+        keep_below == 0 || cold.is_some(),
+        "the class {name} has no pool for cold data, so it keeps files of all sizes: give --cold and --after too"
+    );
+    let keep_below = gated(&map, keep_below)?;
+    let cold = cold.zip(after_s);
     let pool = pool.unwrap_or_else(|| name_of(&map, old.pool));
-    change(&admin, PoolChange::PutClass { name: name.clone(), pool, cold: cold.zip(after_s), exists: true })
-        .await?;
+    change(&admin, PoolChange::PutClass { name: name.clone(), pool, cold, exists: true, keep_below }).await?;
     let text = format!("the class {name} is changed; its files are converted in the background");
     print_result(&cluster, json!({ "changed": name }), &text)
 }

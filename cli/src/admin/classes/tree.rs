@@ -225,6 +225,8 @@ impl Report<'_> {
         let cold = self.class.cold.map(|cold| {
             format!(", and after {} to {}", units::duration(cold.after_s), name_of(&self.map, cold.pool))
         });
+        let kept = super::kept_size(&self.class)
+            .map(|bytes| format!(" unless the file is below {}", units::size(bytes)));
         let mut table = Table::new(&["state", ">files", ">size"]);
         let states = self.states().map(|(state, count)| (state.to_owned(), count));
         let pools = self.pools().map(|(name, count)| (format!("in the pool {name}"), count));
@@ -232,11 +234,12 @@ impl Report<'_> {
             table.row([what, count.files.to_string(), units::size(count.bytes)]);
         }
         let text = format!(
-            "{} has the class {}{from}: data goes to the pool {}{}\n\n{table}",
+            "{} has the class {}{from}: data goes to the pool {}{}{}\n\n{table}",
             self.path,
             self.class.name,
             name_of(&self.map, self.class.pool),
-            cold.unwrap_or_default()
+            cold.unwrap_or_default(),
+            kept.unwrap_or_default()
         );
         self.failures.iter().fold(text, |text, (path, why)| format!("{text}failed: {path}: {why}\n"))
     }

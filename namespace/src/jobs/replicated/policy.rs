@@ -11,6 +11,8 @@
 //! 3. A move into a weaker class takes no redundancy from a snapshot (`snapshot_keeps_its_copies`).
 //! 4. A coded layer is rewritten when half of it is hidden, or when it is cold and its end is
 //!    (`coded_layer_loses_its_hidden_bytes`).
+//! 5. A file below the size that its class keeps is judged as if the class had no pool for cold data
+//!    (`small_files_stay_in_the_pool_for_new_data`).
 
 use std::collections::BTreeSet;
 
@@ -136,7 +138,7 @@ impl<'a> Judge<'a> {
     pub fn verdict(&mut self, ino: Ino, inode: &Inode) -> TxnResult<Verdict> {
         let levels = self.levels(ino, inode)?;
         let pools: BTreeSet<PoolId> = levels.iter().map(|level| level.placement.pool()).collect();
-        let Some(class) = self.classes.of_file(ino, inode)? else {
+        let Some(class) = self.class_of(ino, inode)? else {
             return Ok(Verdict { pools, ..Verdict::default() });
         };
         let least_spare = pools.iter().filter(|pool| !class.uses(**pool)).map(|pool| self.spare(*pool)).min();
@@ -146,6 +148,10 @@ impl<'a> Judge<'a> {
         let plan =
             if conversion.is_some() { None } else { self.plan(&Subject { ino, inode, class }, &levels)? };
         Ok(Verdict { pools, has_class: true, is_foreign, is_underprotected, conversion, plan })
+    }
+
+    fn class_of(&mut self, ino: Ino, inode: &Inode) -> TxnResult<Option<Class>> {
+        Ok(self.classes.of_file(ino, inode)?.map(|class| class.for_size(inode.size)))
     }
 
     fn spare(&self, pool: PoolId) -> u8 {
@@ -346,7 +352,7 @@ impl<'a> Judge<'a> {
 
     fn wants(&mut self, ino: Ino, transfer: Transfer) -> TxnResult<bool> {
         let Some(inode) = load::<Inode>(self.state, &keys::inode(ino))? else { return Ok(true) };
-        let Some(class) = self.classes.of_file(ino, &inode)? else { return Ok(true) };
+        let Some(class) = self.class_of(ino, &inode)? else { return Ok(true) };
         let base_bytes = transfer.may_code.then_some(transfer.size);
         Ok(self.wanted_pool(&Subject { ino, inode: &inode, class }, base_bytes) == transfer.pool)
     }

@@ -15,7 +15,7 @@ use wire::map::{ClusterMap, DEFAULT_NAME, Pool};
 use wire::meta::{
     Class, ClassSetting, Cold, FileKind, MAX_CLASS_SETTINGS, MAX_CLASSES, PoolRejection, PoolReply,
 };
-use wire::version::SMALL_CHAINS;
+use wire::version::{SMALL_CHAINS, SMALL_FILE_RULE};
 
 use crate::bricks::chain::pools::{check_name, shortened};
 use crate::bricks::replicated::pools::{self, Failure};
@@ -156,11 +156,13 @@ pub fn put(
     name: &str,
     pool: &str,
     cold: Option<&(String, u64)>,
+    keep_below: u64,
     exists: bool,
 ) -> Result<(), Failure> {
     check_name(name)?;
     let rejection = match (exists, txn.classes.defined.contains_key(name)) {
         _ if name == DEFAULT_NAME => Some(PoolRejection::BuiltIn),
+        _ if keep_below > 0 && txn.map.version() < SMALL_FILE_RULE => Some(PoolRejection::NotFinalized),
         (true, false) => Some(PoolRejection::UnknownClass(name.to_owned())),
         (false, true) => Some(PoolRejection::ClassExists(name.to_owned())),
         (false, false) if txn.classes.defined.len() >= MAX_CLASSES => Some(PoolRejection::TooManyClasses),
@@ -176,7 +178,7 @@ pub fn put(
         Some((cold, after_s)) => Some(Cold { pool: pools::named(&txn.map, cold)?.id, after_s: *after_s }),
         None => None,
     };
-    let class = Class { name: name.to_owned(), pool: new.id, cold };
+    let class = Class { name: name.to_owned(), pool: new.id, cold, keep_below: keep_below.into() };
     change(txn, |classes| {
         classes.generation += 1;
         classes.defined.insert(name.to_owned(), class);

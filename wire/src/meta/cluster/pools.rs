@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{BrickId, Ino, PoolId};
 use crate::map::{Code, DEFAULT_NAME, MAX_COPIES, MAX_POOLS, Redundancy, Tolerance};
+use crate::version::Since;
 
 /// The most storage classes, besides `default`.
 pub const MAX_CLASSES: usize = 64;
@@ -33,12 +34,14 @@ pub struct Class {
     pub pool: PoolId,
     /// The pool for cold data.
     pub cold: Option<Cold>,
+    /// A file with fewer bytes than this belongs in the pool for new data, whatever its age.
+    pub keep_below: Since<5, u64>,
 }
 
 impl Default for Class {
     /// The class of files without a setting above them.
     fn default() -> Self {
-        Self { name: DEFAULT_NAME.to_owned(), pool: PoolId::DEFAULT, cold: None }
+        Self { name: DEFAULT_NAME.to_owned(), pool: PoolId::DEFAULT, cold: None, keep_below: Since(0) }
     }
 }
 
@@ -46,6 +49,12 @@ impl Class {
     /// Whether the class keeps new or cold data in this pool.
     pub fn uses(&self, pool: PoolId) -> bool {
         self.pool == pool || self.cold.is_some_and(|cold| cold.pool == pool)
+    }
+
+    /// The class as it applies to a file with so many bytes. A small file has no pool for cold data.
+    #[must_use]
+    pub fn for_size(self, bytes: u64) -> Self {
+        Self { cold: self.cold.filter(|_| bytes >= *self.keep_below), ..self }
     }
 }
 
@@ -115,6 +124,8 @@ pub enum PoolChange {
         cold: Option<(String, u64)>,
         /// Whether the class must exist. Otherwise it must not.
         exists: bool,
+        /// See [`Class::keep_below`].
+        keep_below: Since<5, u64>,
     },
     /// Removes the class with this name, if no directory has it.
     RemoveClass(String),

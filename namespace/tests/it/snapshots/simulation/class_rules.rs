@@ -1,8 +1,8 @@
 //! Single rules of conversions and rebuilds, and a crash at each of their steps.
 
-use namespace::command::Op;
 use namespace::command::bricks::PoolOp;
 use namespace::command::snapshots::LayerOp;
+use namespace::command::{Op, Outcome};
 use namespace::jobs::replicated::rebuilds;
 use namespace::store::jobs::Work;
 use wire::id::{BrickId, ChainId, Ino, PoolId};
@@ -81,6 +81,18 @@ impl Simulation {
         chains.map(|id| (*id, map.chains[id].members[0].brick)).collect()
     }
 
+    /// Changes the size below which the class `tiered` keeps files in the pool `default`.
+    fn keep_below(&mut self, bytes: u64) -> Outcome {
+        let change = PoolChange::PutClass {
+            name: "tiered".into(),
+            pool: "default".into(),
+            cold: Some(("slow".into(), 30)),
+            exists: true,
+            keep_below: bytes.into(),
+        };
+        self.world.op(Op::Pools(Added(PoolOp::Change(change)))).unwrap()
+    }
+
     fn lose_brick(&mut self, brick: BrickId) {
         self.world.op(Op::Pools(Added(PoolOp::Change(PoolChange::LoseData(brick))))).unwrap();
     }
@@ -105,6 +117,49 @@ fn conversion_changes_no_attribute_and_no_usage() {
     site.set_class(home, "tiered");
     site.cool();
     assert_eq!([file, small, sparse].map(|ino| site.pools_of(ino)), [[SLOW], [SLOW], [SLOW]]);
+}
+
+#[test]
+fn small_files_stay_in_the_pool_for_new_data() {
+    let (mut site, home, _) = site();
+    site.set_class(home, "tiered");
+    assert_eq!(site.keep_below(4 * CHUNK), Outcome::Done);
+    site.world.reopen();
+    let files = ["small", "grown"].map(|text| site.file(home, text));
+    let [_, grown] = files;
+    let pools = |site: &mut Simulation| files.map(|ino| site.pools_of(ino));
+    site.cool();
+    assert_eq!(pools(&mut site), [[DEFAULT], [DEFAULT]]);
+
+    site.write_chunk(grown, 3, 9);
+    site.cool();
+    assert_eq!(pools(&mut site), [[DEFAULT], [SLOW]], "a file of exactly that size is not small");
+    site.lease(grown);
+    let then = truncation(3 * CHUNK, site.world.at());
+    site.flush(grown, |empty| Flush { then, ..empty });
+    site.contents.get_mut(&grown).unwrap().truncate(3);
+    site.cool();
+    assert_eq!(pools(&mut site), [[DEFAULT], [DEFAULT]], "a truncated file returns");
+
+    assert_eq!(site.keep_below(0), Outcome::Done);
+    site.converge(false);
+    assert_eq!(pools(&mut site), [[SLOW], [SLOW]]);
+    assert_eq!(site.keep_below(4 * CHUNK), Outcome::Done);
+    site.converge(false);
+    assert_eq!(pools(&mut site), [[DEFAULT], [DEFAULT]], "a new rule fetches cold files back");
+    site.verify_all();
+}
+
+#[test]
+fn large_clone_takes_no_data_of_a_small_file_to_the_cold_pool() {
+    let (mut site, home, _) = site();
+    site.set_class(home, "tiered");
+    assert_eq!(site.keep_below(4 * CHUNK), Outcome::Done);
+    let small = site.file(home, "small");
+    let large = site.clone_into(small, home, "large").unwrap();
+    site.write_chunk(large, 5, 9);
+    site.cool();
+    assert_eq!([small, large].map(|ino| site.pools_of(ino)), [vec![DEFAULT], vec![SLOW, DEFAULT]]);
 }
 
 #[test]

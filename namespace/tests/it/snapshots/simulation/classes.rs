@@ -86,7 +86,13 @@ impl Simulation {
         }
         for (name, pool, cold) in CLASSES {
             let cold = cold.map(|(pool, after_s)| (pool.to_owned(), after_s));
-            this.change(PoolChange::PutClass { name: name.into(), pool: pool.into(), cold, exists: false });
+            this.change(PoolChange::PutClass {
+                name: name.into(),
+                pool: pool.into(),
+                cold,
+                exists: false,
+                keep_below: 0.into(),
+            });
         }
         this
     }
