@@ -6,13 +6,17 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use brickyard_tests::hardware::{Hardware, Impairment, Speed};
 
 use super::counters::{Cost, MachineCounters};
 use super::report;
 use super::results::{Figure, Figures};
 use super::rows;
 use super::scale::Scale;
-use super::system::System;
+use super::system::{CLIENTS, System};
+
+/// [`sample`] continues past its duration until it has so many samples.
+const MIN_SAMPLES: usize = 3;
 
 /// The duration and the cost of a timed step.
 #[derive(Debug, Clone, Copy)]
@@ -25,14 +29,15 @@ pub struct Step {
 pub struct Bench<'a> {
     pub system: &'a mut dyn System,
     pub scale: Scale,
+    hardware: Hardware,
     mountpoints: Vec<PathBuf>,
     figures: Figures,
 }
 
 impl<'a> Bench<'a> {
     /// A bench without figures.
-    pub fn new(system: &'a mut dyn System, scale: Scale) -> Bench<'a> {
-        Bench { mountpoints: system.mountpoints(), system, scale, figures: Figures::new() }
+    pub fn new(system: &'a mut dyn System, scale: Scale, hardware: Hardware) -> Bench<'a> {
+        Bench { mountpoints: system.mountpoints(), system, scale, hardware, figures: Figures::new() }
     }
 
     /// The path of `name` on a client's mount. Client numbers wrap around, so `client + 1` is always another client.
@@ -61,18 +66,26 @@ impl<'a> Bench<'a> {
         Ok(())
     }
 
+    /// Runs a preparation while the model disks and the model links add no delay.
+    pub fn without_model_delays(&mut self, work: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
+        let impairment = self.hardware.impairment();
+        self.system.set_models(Speed::UNLIMITED, impairment.map(|_| Impairment::default()))?;
+        work(self)?;
+        self.system.set_models(Speed::HARD_DISK, impairment)
+    }
+
     /// Times `work` and counts its cost. The dirty pages of earlier steps are written first.
     pub fn time<T>(&self, work: impl FnOnce() -> Result<T>) -> Result<(T, Step)> {
         let data_dir = self.mountpoints[0].parent().context("the mount point has no parent")?;
         rustix::fs::syncfs(File::open(data_dir)?)?;
         // Reading the RPC counters starts processes, so it stays outside the machine's counters.
-        let rpcs_before = self.system.rpc_counts()?;
+        let rpcs_before = self.system.rpc_counts(0..CLIENTS)?;
         let before = MachineCounters::read(data_dir)?;
         let start = Instant::now();
         let output = work()?;
         let elapsed = start.elapsed();
         let mut cost = MachineCounters::read(data_dir)?.since(before);
-        if let Some((now, then)) = self.system.rpc_counts()?.zip(rpcs_before) {
+        if let Some((now, then)) = self.system.rpc_counts(0..CLIENTS)?.zip(rpcs_before) {
             cost.namespace_rpcs = Some(now.namespace.saturating_sub(then.namespace) as f64);
             cost.brick_rpcs = Some(now.brick.saturating_sub(then.brick) as f64);
         }
@@ -121,6 +134,22 @@ pub fn output_of(command: &mut Command) -> Result<String> {
     let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     ensure!(output.status.success(), "{command:?} ended with {}:\n{stdout}{stderr}", output.status);
     Ok(stdout.into_owned())
+}
+
+/// Calls `take` with the numbers from 0 for the given duration. The pause after each call keeps a fast system from adding
+/// more load than a slow one.
+pub fn sample<T>(
+    duration: Duration,
+    pause: Duration,
+    mut take: impl FnMut(u64) -> Result<T>,
+) -> Result<Vec<T>> {
+    let start = Instant::now();
+    let mut samples = Vec::new();
+    while samples.len() < MIN_SAMPLES || start.elapsed() < duration {
+        samples.push(take(samples.len() as u64)?);
+        std::thread::sleep(pause);
+    }
+    Ok(samples)
 }
 
 /// The median of at least one duration, in milliseconds.

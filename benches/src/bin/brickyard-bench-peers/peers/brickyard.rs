@@ -1,12 +1,13 @@
 //! Brickyard with three namespace servers and default mount options.
 
 use std::env::VarError;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use brickyard_tests::cluster::binary;
-use brickyard_tests::hardware::Hardware;
+use brickyard_tests::hardware::{Hardware, ModelDisk};
 use brickyard_tests::hosts::Process;
 use brickyard_tests::{HostCluster, Run, Shape, metrics, wait};
 
@@ -43,9 +44,9 @@ impl Brickyard {
         Ok(Brickyard { cluster, mountpoints, extra_options })
     }
 
-    /// One counter, summed over the mounts.
-    fn sum(&self, counter: &str) -> Result<u64> {
-        let hosts = self.cluster.mounts.iter().map(Process::host);
+    /// One counter, summed over the mounts of these clients.
+    fn sum(&self, counter: &str, clients: Range<usize>) -> Result<u64> {
+        let hosts = self.cluster.mounts[clients].iter().map(Process::host);
         let reads = hosts.map(|host| move || metrics::of_mount(host, counter)).collect();
         Ok(wait::together(reads)?.iter().sum())
     }
@@ -74,6 +75,10 @@ impl System for Brickyard {
         &self.cluster.bricks
     }
 
+    fn model_disks(&self) -> Vec<&ModelDisk> {
+        self.processes().iter().filter_map(|process| self.cluster.disk(process.name()).ok()).collect()
+    }
+
     fn unmount(&mut self) -> Result<()> {
         self.cluster.mounts.iter_mut().try_for_each(Process::stop)
     }
@@ -82,8 +87,9 @@ impl System for Brickyard {
         self.cluster.mounts.iter_mut().try_for_each(|mount| mount.start().map(drop))
     }
 
-    fn rpc_counts(&self) -> Result<Option<RpcCounts>> {
-        Ok(Some(RpcCounts { namespace: self.sum("meta_calls")?, brick: self.sum("brick_calls")? }))
+    fn rpc_counts(&self, clients: Range<usize>) -> Result<Option<RpcCounts>> {
+        let namespace = self.sum("meta_calls", clients.clone())?;
+        Ok(Some(RpcCounts { namespace, brick: self.sum("brick_calls", clients)? }))
     }
 
     /// Prints warnings and does not fail on them, because overload and a partition are parts of the benchmark.

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
-use brickyard_tests::hardware::Hardware;
+use brickyard_tests::hardware::{Hardware, ModelDisk};
 use brickyard_tests::hosts::Process;
 use brickyard_tests::run::need;
 use brickyard_tests::{Run, wait};
@@ -101,6 +101,10 @@ impl System for GlusterFs {
 
     fn disk_servers(&self) -> &[Process] {
         &self.0.servers
+    }
+
+    fn model_disks(&self) -> Vec<&ModelDisk> {
+        self.0.disks.iter().collect()
     }
 
     fn unmount(&mut self) -> Result<()> {

@@ -6,23 +6,20 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
-use super::bench::{Bench, median_ms, output_of, sync_dir};
+use super::bench::{Bench, median_ms, output_of, sample, sync_dir};
 use super::content::{self, PAGE_BYTES};
 use super::load::Load;
+use super::system::CLIENTS;
 
 /// The files in the listed directory.
 pub const FILES: u64 = 200;
 const IDLE_RUNS: usize = 21;
-/// A step under load continues past its duration until it has so many samples.
-const MIN_SAMPLES: usize = 3;
-/// The pause between samples under load. It keeps a fast system from adding more load than a slow one.
+/// The pause between samples under load.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Measures the rows of the group. The latencies under load have no costs, because the load dominates all counters.
 pub fn run(bench: &mut Bench) -> Result<()> {
-    let source = bench.create_dir(1, "listing")?;
-    (0..FILES).try_for_each(|number| content::write_small(&source.join(format!("file{number}")), number))?;
-    sync_dir(&source)?;
+    fill(&bench.create_dir(1, "listing")?)?;
     bench.drop_caches()?;
 
     let listed = bench.path(0, "listing");
@@ -31,16 +28,22 @@ pub fn run(bench: &mut Bench) -> Result<()> {
     under_load(bench, &listed)
 }
 
+/// Creates the files of a listed directory.
+pub fn fill(dir: &Path) -> Result<()> {
+    (0..FILES).try_for_each(|number| content::write_small(&dir.join(format!("file{number}")), number))?;
+    sync_dir(dir)
+}
+
 fn under_load(bench: &mut Bench, listed: &Path) -> Result<()> {
-    let load = Load::prepare(bench)?;
+    let load = Load::prepare(bench, "load", CLIENTS)?;
     bench.drop_caches()?;
     let dir = bench.create_dir(0, "created")?;
     let duration = Duration::from_secs(bench.scale.load_s);
     let ((listings, creates, bytes), step) = load.during(|| {
         bench.time(|| {
             let bytes_before = load.moved_bytes();
-            let listings = sample(duration, |_| list(listed))?;
-            let creates = sample(duration, |number| create(&dir, number))?;
+            let listings = sample(duration, PAUSE, |_| list(listed))?;
+            let creates = sample(duration, PAUSE, |number| create(&dir, number))?;
             Ok((listings, creates, load.moved_bytes() - bytes_before))
         })
     })?;
@@ -72,15 +75,4 @@ fn create(dir: &Path, number: u64) -> Result<(Duration, Duration)> {
     let closed = start.elapsed();
     sync_dir(dir)?;
     Ok((closed, start.elapsed()))
-}
-
-/// Calls `take` with the numbers from 0 for the given duration.
-fn sample<T>(duration: Duration, mut take: impl FnMut(u64) -> Result<T>) -> Result<Vec<T>> {
-    let start = Instant::now();
-    let mut samples = Vec::new();
-    while samples.len() < MIN_SAMPLES || start.elapsed() < duration {
-        samples.push(take(samples.len() as u64)?);
-        std::thread::sleep(PAUSE);
-    }
-    Ok(samples)
 }

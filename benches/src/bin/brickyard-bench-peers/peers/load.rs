@@ -1,4 +1,4 @@
-//! The background load: sequential readers and writers on all mounts.
+//! The background load: sequential readers and writers on several mounts.
 //!
 //! Each stream is a thread with its own file and its own descriptor table. With a shared table, each program that the
 //! benchmark starts would close a copy of every open file, and each close would wait for the filesystem.
@@ -13,7 +13,6 @@ use brickyard_tests::{kernel, uncached, wait};
 
 use super::bench::Bench;
 use super::content::{MIB, Stream};
-use super::system::CLIENTS;
 
 /// Half of the streams read, and half write.
 pub const STREAMS: usize = 36;
@@ -31,12 +30,13 @@ pub struct Load {
 }
 
 impl Load {
-    /// Creates the files that the readers need.
-    pub fn prepare(bench: &Bench) -> Result<Load> {
-        let dir = |client| bench.create_dir(client, &format!("load-{client}"));
-        let dirs = (0..CLIENTS).map(dir).collect::<Result<Vec<_>>>()?;
+    /// Creates the files that the readers need. The streams use the first `clients` mounts, and directories whose
+    /// names begin with `name`.
+    pub fn prepare(bench: &Bench, name: &str, clients: usize) -> Result<Load> {
+        let dir = |client| bench.create_dir(client, &format!("{name}-{client}"));
+        let dirs = (0..clients).map(dir).collect::<Result<Vec<_>>>()?;
         let files: Vec<_> =
-            (0..STREAMS).map(|number| dirs[number % CLIENTS].join(format!("file{number}"))).collect();
+            (0..STREAMS).map(|number| dirs[number % clients].join(format!("file{number}"))).collect();
         let file_mib = bench.scale.load_file_mib;
         let writes = (0..)
             .zip(&files[..STREAMS / 2])

@@ -13,7 +13,7 @@ use super::system::{CLIENTS, System};
 /// The directory. Dropping it removes its data.
 pub struct LocalDisk {
     dir: PathBuf,
-    _disk: Option<ModelDisk>,
+    disk: Option<ModelDisk>,
     _workshop: Workshop,
 }
 
@@ -23,7 +23,7 @@ impl LocalDisk {
         let workshop = Workshop::new()?;
         let dir = workshop.dir("local")?;
         let disk = hardware.mount_data_disk(&dir)?;
-        Ok(LocalDisk { dir, _disk: disk, _workshop: workshop })
+        Ok(LocalDisk { dir, disk, _workshop: workshop })
     }
 }
 
@@ -44,6 +44,10 @@ impl System for LocalDisk {
 
     fn disk_servers(&self) -> &[Process] {
         &[]
+    }
+
+    fn model_disks(&self) -> Vec<&ModelDisk> {
+        self.disk.iter().collect()
     }
 
     fn unmount(&mut self) -> Result<()> {

@@ -3,7 +3,7 @@
 //! | Part | Modules |
 //! |---|---|
 //! | Systems | [`system`] has the trait. [`local`], [`brickyard`], [`moosefs`] and [`glusterfs`] implement it, the last two with [`peer_cluster`]. |
-//! | Workloads | [`tree`], [`commands`], [`listing`], [`names`], [`small_io`], [`streams`] and [`stall`] are the groups. [`scale`] has their sizes. |
+//! | Workloads | [`tree`], [`commands`], [`listing`], [`quiet`], [`names`], [`small_io`], [`streams`], [`shuffle`] and [`stall`] are the groups. [`scale`] has their sizes. |
 //! | Test data | [`content`], [`source_tree`] and [`load`] |
 //! | Measurement | [`mod@bench`] times a step, [`counters`] counts its cost, and [`rows`] defines the rows. |
 //! | Output | [`results`], [`report`] and [`chart`] |
@@ -27,10 +27,12 @@ mod moosefs;
 mod names;
 mod options;
 mod peer_cluster;
+mod quiet;
 mod report;
 mod results;
 mod rows;
 mod scale;
+mod shuffle;
 mod small_io;
 mod source_tree;
 mod stall;
@@ -64,7 +66,10 @@ pub fn run(options: &Options) -> Result<()> {
     }
     let mut results = Results::open(options.results.as_deref(), options.scale(), options.hardware)?;
     if options.write {
-        ensure!(!options.hardware.has_models(), "--write is for figures without model hardware");
+        ensure!(
+            !options.hardware.has_models() || options.report_only || options.groups() == [Group::Shuffle],
+            "with model hardware, --write needs --only shuffle"
+        );
         report::check_markers(&options.docs)?;
     }
     if !options.report_only {
@@ -72,9 +77,9 @@ pub fn run(options: &Options) -> Result<()> {
             measure(kind, options, &mut results).with_context(|| kind.name())?;
         }
     }
-    println!("\n{}", report::comparison(&results));
+    println!("\n{}", report::comparison(&results, rows::all()));
     if options.write {
-        report::write(&results, &options.docs)?;
+        report::write(&results, options.hardware, &options.docs)?;
     }
     Ok(())
 }
@@ -86,7 +91,7 @@ fn measure(kind: Kind, options: &Options, results: &mut Results) -> Result<()> {
     println!("\n{} {version}", kind.name());
     // The local disk has no host that could be partitioned.
     for group in options.groups().into_iter().filter(|group| (kind, *group) != (Kind::Local, Group::Stall)) {
-        let mut bench = Bench::new(system.as_mut(), options.scale());
+        let mut bench = Bench::new(system.as_mut(), options.scale(), options.hardware);
         with_deadline(group, || run_group(group, &mut bench)).with_context(|| format!("group {group:?}"))?;
         results.merge(kind, &version, bench.into_figures());
         if let Some(path) = &options.results {
@@ -104,6 +109,8 @@ fn run_group(group: Group, bench: &mut Bench) -> Result<()> {
         Group::SmallIo => small_io::run(bench),
         Group::Streams => streams::run(bench),
         Group::Listing => listing::run(bench),
+        Group::Quiet => quiet::run(bench),
+        Group::Shuffle => shuffle::run(bench),
         Group::Stall => stall::run(bench),
     }
 }

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use brickyard_tests::hardware::Hardware;
+use brickyard_tests::hardware::{Hardware, ModelDisk};
 use brickyard_tests::hosts::Process;
 use brickyard_tests::run::need;
 use brickyard_tests::{Run, wait};
@@ -118,6 +118,10 @@ impl System for MooseFs {
 
     fn disk_servers(&self) -> &[Process] {
         &self.0.servers[1..]
+    }
+
+    fn model_disks(&self) -> Vec<&ModelDisk> {
+        self.0.disks.iter().collect()
     }
 
     fn unmount(&mut self) -> Result<()> {

@@ -5,7 +5,7 @@
 use std::fs;
 use std::path::Path;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use brickyard_tests::wait;
 
 use super::bench::{Bench, check_entry_count, sync_dir};
@@ -17,18 +17,19 @@ enum Operation {
     Create,
     Mkdir,
     Stat,
+    List,
     Read,
     Rename,
     Unlink,
     Rmdir,
 }
 
-use Operation::{Create, Mkdir, Read, Rename, Rmdir, Stat, Unlink};
+use Operation::{Create, List, Mkdir, Read, Rename, Rmdir, Stat, Unlink};
 
 /// Measures the rows of the group.
 pub fn run(bench: &mut Bench) -> Result<()> {
     for clients in [1, CLIENTS] {
-        for operation in [Create, Mkdir, Stat, Read, Rename, Unlink, Rmdir] {
+        for operation in [Create, Mkdir, Stat, List, Read, Rename, Unlink, Rmdir] {
             measure(bench, operation, clients)?;
         }
     }
@@ -65,6 +66,9 @@ fn measure(bench: &mut Bench, operation: Operation, clients: usize) -> Result<()
 impl Operation {
     /// Applies the operation to each numbered entry. An operation that changes the directory ends with a sync.
     fn repeat(self, dir: &Path, numbers: std::ops::Range<u64>) -> Result<()> {
+        if self == List {
+            return check_entry_count(dir, numbers.end - numbers.start);
+        }
         for number in numbers {
             self.apply(dir, number)
                 .with_context(|| format!("{self:?} of entry {number} in {}", dir.display()))?;
@@ -79,6 +83,7 @@ impl Operation {
             Create => content::write_small(&path, number)?,
             Mkdir => fs::create_dir(&path)?,
             Stat => ensure!(fs::metadata(&path)?.len() == PAGE_BYTES as u64, "the size is wrong"),
+            List => bail!("a listing has no single entry"),
             Read => content::read_small(&path, number)?,
             Rename => fs::rename(&path, renamed())?,
             Unlink => fs::remove_file(renamed())?,

@@ -18,7 +18,7 @@ pub struct Options {
     /// The systems to measure [default: all]
     #[arg(long, value_delimiter = ',', value_name = "SYSTEM")]
     pub systems: Vec<Kind>,
-    /// The groups of workloads to run [default: all]
+    /// The groups of workloads to run [default: all but shuffle]
     #[arg(long, value_delimiter = ',', value_name = "GROUP")]
     only: Vec<Group>,
     /// Use small sizes, for a smoke test
@@ -27,13 +27,16 @@ pub struct Options {
     /// The number of files and of directories that each client creates in the group "names"
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     names: Option<u64>,
+    /// The number of files in the group "shuffle"
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
+    shuffle_files: Option<u64>,
     /// Merge the figures into this JSON file, and compare with the figures that it already has
     #[arg(long, value_name = "FILE")]
     pub results: Option<PathBuf>,
     /// Measure nothing, and report the figures of --results
     #[arg(long, requires = "results", conflicts_with_all = ["systems", "only"])]
     pub report_only: bool,
-    /// Rewrite the marked part of performance.md, and pictures/peers.svg
+    /// Rewrite the marked parts of performance.md that have figures, and pictures/peers.svg
     #[arg(long)]
     pub write: bool,
     /// The directory that --write changes
@@ -56,7 +59,7 @@ pub enum Group {
     Tree,
     /// `import numpy`, `git status`, `make` and `stat`, with cold and with warm caches
     Commands,
-    /// Create, stat, read, rename and remove small files and directories
+    /// Create, stat, list, read, rename and remove small files and directories
     Names,
     /// Random reads and writes of 4 KiB
     SmallIo,
@@ -64,6 +67,10 @@ pub enum Group {
     Streams,
     /// `ls -l` and creates, idle and under load
     Listing,
+    /// Listings and creates on one mount, while the other mounts stream
+    Quiet,
+    /// A data set of small files in random order, before and after `brickyard warm`
+    Shuffle,
     /// A writer's longest stall when a disk host is partitioned
     // This group is last, because it leaves the system degraded.
     Stall,
@@ -77,13 +84,19 @@ impl Options {
 
     /// The selected groups, in the order in which they run.
     pub fn groups(&self) -> Vec<Group> {
-        selected(&self.only)
+        let mut groups = selected(&self.only);
+        groups.retain(|group| *group != Group::Shuffle || self.only.contains(group));
+        groups
     }
 
     /// The sizes of the workloads.
     pub fn scale(&self) -> Scale {
         let scale = if self.quick { Scale::QUICK } else { Scale::FULL };
-        Scale { names: self.names.unwrap_or(scale.names), ..scale }
+        Scale {
+            names: self.names.unwrap_or(scale.names),
+            shuffle_files: self.shuffle_files.unwrap_or(scale.shuffle_files),
+            ..scale
+        }
     }
 }
 

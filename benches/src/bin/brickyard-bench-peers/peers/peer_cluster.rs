@@ -60,7 +60,8 @@ pub struct PeerCluster {
     pub servers: Vec<Process>,
     clients: Vec<Client>,
     hardware: Hardware,
-    disks: Vec<ModelDisk>,
+    /// The model disks of the servers.
+    pub disks: Vec<ModelDisk>,
     world: World,
     workshop: Workshop,
 }

@@ -1,21 +1,23 @@
-//! The results as text: a line for each measured row, and the generated part of `performance.md`.
+//! The results as text: a line for each measured row, and the generated parts of `performance.md`.
 
 use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use brickyard_tests::hardware::Hardware;
 
 use super::counters::Cost;
 use super::results::{Figure, Results};
-use super::rows::{ROWS, Row, Unit};
+use super::rows::{ROWS, Row, SHUFFLE_ROWS, Unit};
 use super::source_tree::SourceTree;
 use super::system::Kind;
-use super::{chart, commands, listing, load};
+use super::{chart, commands, listing, load, shuffle};
 
 const PAGE: &str = "performance.md";
 const CHART: &str = "pictures/peers.svg";
-const BEGIN: &str = "<!-- peers: begin -->\n";
-const END: &str = "<!-- peers: end -->";
+/// The names in the markers around the generated parts of the page.
+const PEERS_PART: &str = "peers";
+const SHUFFLE_PART: &str = "shuffle";
 /// The cell for a figure that was not measured.
 const MISSING: &str = "-";
 /// The rows whose costs the page shows. The results file has the costs of all rows.
@@ -52,11 +54,9 @@ pub fn progress_line(row: &Row, figure: &Figure) -> String {
     )
 }
 
-/// The Markdown table of all measured rows.
-pub fn comparison(results: &Results) -> String {
-    let measured =
-        ROWS.iter().filter(|row| Kind::ALL.iter().any(|&kind| results.figure(kind, row).is_some()));
-    let lines = measured.map(|row| {
+/// The Markdown table of those rows that were measured.
+pub fn comparison(results: &Results, rows: impl Iterator<Item = &'static Row>) -> String {
+    let lines = rows.filter(|row| results.has(row)).map(|row| {
         let values = Kind::ALL.map(|kind| cell(results.figure(kind, row).map(|figure| figure.value)));
         let (label, unit, ratio) = (row.label, row.unit.symbol(), cell(results.ratio(row)));
         let ratio = if is_lost(results, row) { format!("**{ratio}**") } else { ratio };
@@ -84,45 +84,80 @@ fn losses(results: &Results) -> String {
 
 /// Fails unless the page in `docs` has the markers, so that a long run does not end with that error.
 pub fn check_markers(docs: &Path) -> Result<()> {
-    page_with(docs, "").map(drop)
+    [PEERS_PART, SHUFFLE_PART].iter().try_for_each(|part| page_with(docs, part, "").map(drop))
 }
 
-/// Rewrites the chart, and the part of the page between the markers.
-pub fn write(results: &Results, docs: &Path) -> Result<()> {
-    for (name, content) in [(CHART, chart::svg(results)), (PAGE, page_with(docs, &section(results))?)] {
-        let path = docs.join(name);
-        fs::write(&path, content).with_context(|| format!("cannot write {}", path.display()))?;
-        println!("wrote {}", path.display());
+/// Rewrites each part of the page that has figures. The main table and its chart take no figures from model hardware.
+pub fn write(results: &Results, hardware: Hardware, docs: &Path) -> Result<()> {
+    let has_peers = !hardware.has_models() && ROWS.iter().any(|row| results.has(row));
+    let has_shuffle = SHUFFLE_ROWS.iter().any(|row| results.has(row));
+    ensure!(has_peers || has_shuffle, "the results have no figures for {PAGE}");
+    if has_peers {
+        write_file(&docs.join(CHART), &chart::svg(results))?;
+        write_file(&docs.join(PAGE), &page_with(docs, PEERS_PART, &section(results))?)?;
+    }
+    if has_shuffle {
+        write_file(&docs.join(PAGE), &page_with(docs, SHUFFLE_PART, &shuffle_section(results))?)?;
     }
     Ok(())
 }
 
-fn page_with(docs: &Path, section: &str) -> Result<String> {
-    let path = docs.join(PAGE);
-    let page = fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
-    replace_between_markers(&page, section).with_context(|| format!("cannot rewrite {}", path.display()))
+fn write_file(path: &Path, content: &str) -> Result<()> {
+    fs::write(path, content).with_context(|| format!("cannot write {}", path.display()))?;
+    println!("wrote {}", path.display());
+    Ok(())
 }
 
-fn replace_between_markers(page: &str, section: &str) -> Result<String> {
+fn page_with(docs: &Path, part: &str, section: &str) -> Result<String> {
+    let path = docs.join(PAGE);
+    let page = fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
+    replace_between_markers(&page, part, section)
+        .with_context(|| format!("cannot rewrite {}", path.display()))
+}
+
+fn replace_between_markers(page: &str, part: &str, section: &str) -> Result<String> {
+    let begin = format!("<!-- {part}: begin -->\n");
+    let end = format!("<!-- {part}: end -->");
     let (before, rest) =
-        page.split_once(BEGIN).with_context(|| format!("the line {} is missing", BEGIN.trim()))?;
+        page.split_once(&begin).with_context(|| format!("the line {} is missing", begin.trim()))?;
     let (_, after) =
-        rest.split_once(END).with_context(|| format!("no line {END} follows {}", BEGIN.trim()))?;
-    ensure!(!rest.contains(BEGIN), "the line {} appears twice", BEGIN.trim());
-    Ok(format!("{before}{BEGIN}{section}{END}{after}"))
+        rest.split_once(&end).with_context(|| format!("no line {end} follows {}", begin.trim()))?;
+    ensure!(!rest.contains(&begin), "the line {} appears twice", begin.trim());
+    Ok(format!("{before}{begin}{section}{end}{after}"))
+}
+
+/// The sentences that name the software and the hardware.
+fn setting(results: &Results) -> String {
+    let versions: Vec<String> =
+        results.systems.iter().map(|(kind, system)| format!("{} {}", kind.name(), system.version)).collect();
+    format!("Versions: {}. Machine: {}.", versions.join(", "), results.machine)
+}
+
+fn shuffle_section(results: &Results) -> String {
+    format!(
+        "{setting}\n\n\
+         One client reads {files} files of {kilobytes} KB with {workers} threads. A directory has {per_dir} files. \
+         A pass stops after {limit} s.\n\n\
+         {comparison}\n",
+        setting = setting(results),
+        files = results.scale.shuffle_files,
+        kilobytes = shuffle::FILE_BYTES / 1000,
+        workers = shuffle::WORKERS,
+        per_dir = shuffle::FILES_PER_DIR,
+        limit = shuffle::PASS_LIMIT.as_secs(),
+        comparison = comparison(results, SHUFFLE_ROWS.iter()),
+    )
 }
 
 fn section(results: &Results) -> String {
-    let versions: Vec<String> =
-        results.systems.iter().map(|(kind, system)| format!("{} {}", kind.name(), system.version)).collect();
     let tree = SourceTree::new(results.scale.tree_files);
     format!(
-        "Versions: {versions}. Machine: {machine}.\n\n\
+        "{setting}\n\n\
          The ratio says how many times better Brickyard is than the better peer. Below 1, Brickyard loses, and the ratio is bold.\n\
          The last column says how many times better the local disk is, which has one copy and no network.\n\
          The tree has {files} files and {megabytes:.0} MB. `git` and `make` work on {sources} sources. \
          A \"user\" does not own the files; other rows run as root.\n\
-         `ls -l` lists {listed} files. The load is {streams} streams. Latencies are medians. \
+         A listing has {listed} files. The load is {streams} streams, and none is on the \"quiet\" mount. Latencies are medians. \
          Links carry 1 Gbit/s unless a row says unlimited.\n\n\
          {losses}\n\n\
          ![Brickyard's ratio to the better peer, by workload]({CHART})\n\n\
@@ -131,15 +166,14 @@ fn section(results: &Results) -> String {
          RPCs are Brickyard's, to the namespace + to bricks.\n\
          The other columns count the whole machine, for {names}. CPU time is in ms, and in s for streams.\n\n\
          {costs}\n",
-        versions = versions.join(", "),
-        machine = results.machine,
+        setting = setting(results),
         files = tree.files.len(),
         megabytes = tree.bytes() as f64 / 1e6,
         sources = commands::sources(results.scale).files.len(),
         losses = losses(results),
         listed = listing::FILES,
         streams = load::STREAMS,
-        comparison = comparison(results),
+        comparison = comparison(results, ROWS.iter()),
         names = Kind::ALL.map(Kind::name).join(" / "),
         costs = costs(results),
     )
@@ -191,12 +225,15 @@ mod tests {
     use super::*;
     use crate::peers::rows::find;
 
+    const BEGIN: &str = "<!-- peers: begin -->\n";
+    const END: &str = "<!-- peers: end -->";
+
     /// The table shows a row that Brickyard loses, marks what was not measured, and omits rows without any figure.
     #[test]
     fn a_lost_row_is_reported() {
         let figures = [(Brickyard, 500.0), (MooseFs, 2000.0), (Kind::Local, 4000.0)];
         let results = Results::example(&figures.map(|(kind, value)| (kind, "mkdir-1", value)));
-        let table = comparison(&results);
+        let table = comparison(&results, ROWS.iter());
         let rows: Vec<&str> = table.lines().skip(2).collect();
         assert_eq!(rows, ["| mkdir, 1/s | 500 | 2000 | - | 4000 | **0.25** | 8.00 |"]);
         assert_eq!(losses(&results), "Brickyard loses 1 of the 1 rows: mkdir.");
@@ -206,8 +243,24 @@ mod tests {
     #[test]
     fn only_the_marked_part_is_replaced() -> Result<()> {
         let page = |section: &str| format!("before\n{BEGIN}{section}{END}\nafter\n");
-        assert_eq!(replace_between_markers(&page("old\n"), "new\n")?, page("new\n"));
-        assert_eq!(replace_between_markers(&page(""), "new\n")?, page("new\n"));
+        assert_eq!(replace_between_markers(&page("old\n"), PEERS_PART, "new\n")?, page("new\n"));
+        assert_eq!(replace_between_markers(&page(""), PEERS_PART, "new\n")?, page("new\n"));
+        Ok(())
+    }
+
+    /// Figures from model hardware change only the table of the shuffled pass.
+    #[test]
+    fn model_hardware_leaves_the_main_table() -> Result<()> {
+        let docs = tempfile::tempdir()?;
+        let main = format!("{BEGIN}old\n{END}\n");
+        fs::write(docs.path().join(PAGE), format!("{main}<!-- shuffle: begin -->\n<!-- shuffle: end -->\n"))?;
+        let hardware = Hardware { hard_disks: true, ..Hardware::default() };
+        let mkdir = (Brickyard, "mkdir-1", 1.0);
+        assert!(write(&Results::example(&[mkdir]), hardware, docs.path()).is_err());
+        write(&Results::example(&[mkdir, (Brickyard, "shuffle-cold", 300.0)]), hardware, docs.path())?;
+        let page = fs::read_to_string(docs.path().join(PAGE))?;
+        assert!(page.starts_with(&main) && !page.contains("mkdir"), "{page}");
+        assert!(page.contains("| shuffled pass, cold, 1/s | 300 |"), "{page}");
         Ok(())
     }
 
@@ -215,7 +268,7 @@ mod tests {
     #[test]
     fn wrong_markers_are_rejected() {
         for page in [&[][..], &[BEGIN], &[END], &[END, BEGIN], &[BEGIN, BEGIN, END]] {
-            assert!(replace_between_markers(&page.concat(), "").is_err(), "{page:?}");
+            assert!(replace_between_markers(&page.concat(), PEERS_PART, "").is_err(), "{page:?}");
         }
     }
 

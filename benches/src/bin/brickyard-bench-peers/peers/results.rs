@@ -49,10 +49,7 @@ impl Results {
 
     /// Reads the file if it exists. Fails if its figures are not comparable with those of this run.
     pub fn open(path: Option<&Path>, scale: Scale, hardware: Hardware) -> Result<Results> {
-        let mut machine = describe_machine()?;
-        if hardware.has_models() {
-            machine = format!("{machine}, {hardware:?}");
-        }
+        let machine = describe_machine()? + &describe_models(hardware);
         let empty = Results::new(machine, scale);
         let Some(path) = path.filter(|path| path.exists()) else { return Ok(empty) };
         let read = || -> Result<Results> {
@@ -94,6 +91,11 @@ impl Results {
         self.systems.get(&kind)?.figures.get(row.id)
     }
 
+    /// Whether any system has a figure in a row.
+    pub fn has(&self, row: &Row) -> bool {
+        self.systems.values().any(|system| system.figures.contains_key(row.id))
+    }
+
     /// How many times better Brickyard is than the better of the measured peers.
     pub fn ratio(&self, row: &Row) -> Option<f64> {
         let ours = self.figure(Kind::Brickyard, row)?.value;
@@ -117,6 +119,18 @@ fn describe_machine() -> Result<String> {
     let memory_gib = memory.totalram as f64 * f64::from(memory.mem_unit) / f64::from(1 << 30);
     let cores = std::thread::available_parallelism()?;
     Ok(format!("{cores} cores ({model}), {memory_gib:.0} GiB, Linux {}", system.release().to_string_lossy()))
+}
+
+/// The rest of the machine's description. It is empty without models.
+fn describe_models(hardware: Hardware) -> String {
+    let parts = [
+        hardware.hard_disks.then(|| ", model hard disks for file data".to_owned()),
+        hardware.namespace_hard_disks.then(|| ", model hard disks for metadata".to_owned()),
+        hardware.disk_mib.filter(|_| hardware.has_models()).map(|mib| format!(", disks of {mib} MiB")),
+        hardware.round_trip_ms.map(|ms| format!(", a round trip of {ms} ms")),
+        hardware.loss_percent.map(|percent| format!(", a loss of {percent} %")),
+    ];
+    parts.into_iter().flatten().collect()
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result};
 
-use Unit::{MegabytesPerS, Milliseconds, PerS, Seconds};
+use Unit::{MegabytesPerS, Milliseconds, PerS, Rpcs, Seconds};
 
 /// The unit of a row's figures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -10,6 +10,8 @@ pub enum Unit {
     Seconds,
     Milliseconds,
     PerS,
+    /// Only Brickyard has figures in such a row.
+    Rpcs,
     /// The costs of such a row are per GB. The costs of all other rows are per operation.
     MegabytesPerS,
 }
@@ -21,6 +23,7 @@ impl Unit {
             Seconds => "s",
             Milliseconds => "ms",
             PerS => "1/s",
+            Rpcs => "RPCs",
             MegabytesPerS => "MB/s",
         }
     }
@@ -28,7 +31,7 @@ impl Unit {
     /// How many times better `ours` is than `theirs`.
     pub fn ratio(self, ours: f64, theirs: f64) -> f64 {
         match self {
-            Seconds | Milliseconds => theirs / ours,
+            Seconds | Milliseconds | Rpcs => theirs / ours,
             PerS | MegabytesPerS => ours / theirs,
         }
     }
@@ -47,7 +50,7 @@ const fn row(id: &'static str, label: &'static str, unit: Unit) -> Row {
     Row { id, label, unit }
 }
 
-/// All rows, in the order of the report.
+/// The rows of a default run, in the order of the report.
 pub const ROWS: &[Row] = &[
     row("tree-unpack", "tree: tar x", Seconds),
     row("tree-stat", "tree: find and stat", Seconds),
@@ -72,12 +75,19 @@ pub const ROWS: &[Row] = &[
     row("create-sync-loaded", "create and sync, under load", Milliseconds),
     row("create-loaded", "create alone, under load", Milliseconds),
     row("load", "the load itself", MegabytesPerS),
+    row("quiet-list-idle", "quiet listing, idle", Milliseconds),
+    row("quiet-list-loaded", "quiet listing, under load", Milliseconds),
+    row("quiet-rpcs-idle", "quiet listing, idle", Rpcs),
+    row("quiet-rpcs-loaded", "quiet listing, under load", Rpcs),
+    row("quiet-create-loaded", "quiet create, under load", Milliseconds),
     row("create-1", "create 4 KiB", PerS),
     row("create-4", "create 4 KiB, 4 clients", PerS),
     row("mkdir-1", "mkdir", PerS),
     row("mkdir-4", "mkdir, 4 clients", PerS),
     row("stat-1", "stat", PerS),
     row("stat-4", "stat, 4 clients", PerS),
+    row("list-1", "list names", PerS),
+    row("list-4", "list names, 4 clients", PerS),
     row("read-1", "read 4 KiB", PerS),
     row("read-4", "read 4 KiB, 4 clients", PerS),
     row("rename-1", "rename", PerS),
@@ -99,9 +109,21 @@ pub const ROWS: &[Row] = &[
     row("stall", "stall, disk host partitioned", Seconds),
 ];
 
+/// The rows of the group `shuffle`, which has a table of its own.
+pub const SHUFFLE_ROWS: &[Row] = &[
+    row("shuffle-cold", "shuffled pass, cold", PerS),
+    row("shuffle-warm", "brickyard warm", Seconds),
+    row("shuffle-after-warm", "shuffled pass, after warm", PerS),
+];
+
+/// The rows of all groups.
+pub fn all() -> impl Iterator<Item = &'static Row> {
+    ROWS.iter().chain(SHUFFLE_ROWS)
+}
+
 /// The row with this id.
 pub fn find(id: &str) -> Result<&'static Row> {
-    ROWS.iter().find(|row| row.id == id).with_context(|| format!("there is no row {id}"))
+    all().find(|row| row.id == id).with_context(|| format!("there is no row {id}"))
 }
 
 #[cfg(test)]

@@ -19,6 +19,8 @@ pub struct Scale {
     pub load_file_mib: u64,
     /// The duration of one step under the background load.
     pub load_s: u64,
+    /// Files in the data set that is read in random order.
+    pub shuffle_files: u64,
 }
 
 impl Scale {
@@ -31,6 +33,7 @@ impl Scale {
         stream_mib: 1024,
         load_file_mib: 32,
         load_s: 8,
+        shuffle_files: 20_000,
     };
 
     /// The sizes of a smoke test.
@@ -42,5 +45,6 @@ impl Scale {
         stream_mib: 64,
         load_file_mib: 4,
         load_s: 1,
+        shuffle_files: 400,
     };
 }

@@ -1,9 +1,10 @@
 //! The interface between the workloads and a running filesystem.
 
+use std::ops::Range;
 use std::path::PathBuf;
 
 use anyhow::Result;
-use brickyard_tests::hardware::Hardware;
+use brickyard_tests::hardware::{Hardware, Impairment, ModelDisk, Speed};
 use brickyard_tests::hosts::Process;
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
@@ -68,11 +69,18 @@ pub enum Links {
     Unlimited,
 }
 
-/// The requests that all mounts have sent since they were mounted.
+/// The requests that some mounts have sent since they were mounted.
 #[derive(Debug, Clone, Copy)]
 pub struct RpcCounts {
     pub namespace: u64,
     pub brick: u64,
+}
+
+impl RpcCounts {
+    /// The requests to all servers.
+    pub fn total(self) -> u64 {
+        self.namespace + self.brick
+    }
 }
 
 /// A running cluster. Dropping it kills its processes and removes its data.
@@ -91,19 +99,32 @@ pub trait System {
     /// One process for each of the [`DISK_HOSTS`].
     fn disk_servers(&self) -> &[Process];
 
+    /// The model disks of all hosts.
+    fn model_disks(&self) -> Vec<&ModelDisk>;
+
     /// Unmounts all clients and waits until their processes have ended.
     fn unmount(&mut self) -> Result<()>;
 
     /// Mounts all clients again.
     fn mount(&mut self) -> Result<()>;
 
-    /// The RPC counters of the mounts, if the system has any.
-    fn rpc_counts(&self) -> Result<Option<RpcCounts>> {
+    /// The RPC counters of these clients, if the system has any.
+    fn rpc_counts(&self, _clients: Range<usize>) -> Result<Option<RpcCounts>> {
         Ok(None)
     }
 
     /// Ends the system and removes its data.
     fn stop(self: Box<Self>) -> Result<()>;
+
+    /// Sets the speed of all model disks, and the impairment of all links if they are models.
+    fn set_models(&self, speed: Speed, impairment: Option<Impairment>) -> Result<()> {
+        self.model_disks().iter().for_each(|disk| disk.set_speed(speed));
+        let Some(impairment) = impairment else { return Ok(()) };
+        for process in self.processes() {
+            process.host().link()?.impair(impairment);
+        }
+        Ok(())
+    }
 
     /// Changes the speed of all links. [`Links::Unlimited`] fails if the links are unlimited already.
     fn set_links(&self, links: Links) -> Result<()> {
