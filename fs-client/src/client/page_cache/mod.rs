@@ -43,9 +43,8 @@ use super::file::{ContentToken, Inode};
 use crate::locked;
 use crate::timing::CHECK_PAGES_EVERY;
 
-/// The most closed files whose pages the kernel keeps for the next open.
-const MAX_CLOSED_FILES: usize = 1 << 18;
-/// The number of slots for the sizes of closed files. A file that has lost its slot has an unknown size.
+/// The number of slots for the sizes of closed files. A file that has lost its slot has an unknown size, unless the
+/// kernel keeps its pages.
 const SIZE_SLOTS: usize = 4096;
 /// The pause between two checks of the kernel's size, or of whether it may rise.
 const POLL_PERIOD: Duration = Duration::from_millis(1);
@@ -106,7 +105,8 @@ struct Slot {
 struct Table<S: Source> {
     /// Each with the number of its handles.
     open: HashMap<Ino, (Arc<CachedFile<S>>, usize)>,
-    /// The content of which the kernel may have pages.
+    /// The content of which the kernel may have pages. The kernel has had no other size of the file since its close. An
+    /// entry ends with the kernel's inode, so the kernel's memory bounds their number.
     closed: HashMap<Ino, ContentToken>,
     slots: Vec<Option<Slot>>,
 }
@@ -185,6 +185,9 @@ impl<S: Source> PageCache<S> {
         if let Some((file, _)) = table.open.get(&attr.ino) {
             return Some(file.clone());
         }
+        if table.closed.get(&attr.ino).is_some_and(|token| token.size != attr.size) {
+            table.closed.remove(&attr.ino);
+        }
         let slot = table.slot(attr.ino, Bounds::exactly(attr.size));
         (slot.sizes, slot.unapplied) = (slot.sizes.with(attr.size), change.or(slot.unapplied));
         None
@@ -214,6 +217,7 @@ impl<S: Source> PageCache<S> {
         }
         let is_kept = table.closed.remove(&ino).is_some_and(|closed| Some(closed) == token);
         let Slot { sizes, unapplied, .. } = *table.slot(ino, Bounds::UNKNOWN);
+        let sizes = token.filter(|_| is_kept).map_or(sizes, |token| Bounds::exactly(token.size));
         let view = KernelView::opened(content, is_kept, sizes, inode.state().progress());
         table.open.insert(ino, (self.cached_file(inode, view.after(unapplied)), 1));
         is_kept
@@ -248,12 +252,14 @@ impl<S: Source> PageCache<S> {
         }
         table.open.remove(&ino);
         *table.slot(ino, sizes) = Slot { ino, sizes, unapplied };
-        if let Some(token) = token {
-            if table.closed.len() >= MAX_CLOSED_FILES {
-                table.closed.clear();
-            }
+        if let Some(token) = token.filter(|token| sizes == Bounds::exactly(token.size)) {
             table.closed.insert(ino, token);
         }
+    }
+
+    /// The kernel has dropped an inode with its pages.
+    pub(crate) fn forget(&self, ino: Ino) {
+        locked(&self.table).closed.remove(&ino);
     }
 
     /// Renews the leases of the open files that have pages, and never returns.

@@ -294,7 +294,9 @@ impl Handler for Adapter {
     }
 
     fn forget(&self, node: u64, lookups: u64) {
-        self.lent.forget_lookups(self.ino(node), lookups);
+        let ino = self.ino(node);
+        self.pages.forget(ino);
+        self.lent.forget_lookups(ino, lookups);
     }
 
     fn is_open_ended(&self, request: &Request<'_>) -> bool {

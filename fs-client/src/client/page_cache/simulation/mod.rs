@@ -1,5 +1,5 @@
 //! A seeded model of the kernel's cache of one file (`docs/internals/caching.md`, "What the kernel does"). It drives the
-//! product's [`PageCache`](super::PageCache) on one thread, in virtual time.
+//! product's [`PageCache`] on one thread, in virtual time.
 //!
 //! | module | job |
 //! |---|---|
@@ -27,12 +27,14 @@ mod programs;
 mod reading;
 mod schedule;
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use wire::id::Ino;
+use wire::id::{DataVersion, Ino};
+use wire::meta::{Attr, Timestamp};
 
-use super::page_bytes;
+use super::{PageCache, SIZE_SLOTS, page_bytes};
+use crate::client::file::{Content, ContentToken};
 use crate::locked;
 use cluster::Cluster;
 use kernel::Linux;
@@ -120,4 +122,31 @@ fn a_seed_repeats_its_simulation() {
         assert_eq!(lines(seed), lines(seed));
     }
     assert_ne!(lines(0), lines(1));
+}
+
+#[tokio::test]
+async fn a_closed_file_keeps_its_pages_until_its_size_changes_or_the_kernel_forgets_it() {
+    let cluster = Arc::new(Cluster::new(Schedule::new(0, Trace::default())));
+    let cache = PageCache::new(cluster.clone(), Arc::new(OwnCalls(Weak::new())));
+    let token = ContentToken { version: DataVersion(1), mtime: Timestamp::default(), size: 10 };
+    let content = Content { token, others_write: false, foreign_writes: Some(0) };
+    let attr = cluster::attr_of(token);
+    // Returns whether the read finds its page in the kernel, and needs no correction.
+    let is_read_from_pages = || {
+        let is_kept = cache.opened(&cluster.inode, Some(token), true);
+        let file = cache.get(INO).unwrap();
+        let may_read = file.view().may_read(&content, tokio::time::Instant::now());
+        file.view().measured(token.size);
+        drop(file.begin_read(0, 4096));
+        cache.closed(INO, true);
+        is_kept && may_read
+    };
+    assert!(!is_read_from_pages());
+    cache.show(&Attr { ino: Ino(INO.0 + SIZE_SLOTS as u64), ..attr.clone() });
+    assert!(is_read_from_pages(), "another file has taken its slot");
+    cache.show(&Attr { size: 5, ..attr });
+    assert!(!is_read_from_pages());
+    assert!(is_read_from_pages());
+    cache.forget(INO);
+    assert!(locked(&cache.table).closed.is_empty());
 }
