@@ -263,6 +263,9 @@ impl Client {
         }
         let changes = namespace.changes();
         let attr = self.attr_of(FsRequest::Lookup { parent, name }).await?;
+        if attr.kind == FileKind::File {
+            namespace.note_file_lookup(parent);
+        }
         // The client may have flushed this file and forgotten it while the reply was under way.
         let may_be_old = attr.kind == FileKind::File && namespace.changes() != changes;
         if may_be_old || !(namespace.is_own(attr.ino) || namespace.is_known(attr.ino)) {

@@ -18,6 +18,7 @@ mod eviction;
 mod lending;
 mod listing;
 mod names;
+mod random_lookups;
 mod saved;
 mod scans;
 #[cfg(test)]

@@ -5,6 +5,8 @@ use std::collections::HashMap;
 use wire::id::Ino;
 use wire::meta::{FsRequest, Name, RenameMode};
 
+use super::random_lookups::LookupCount;
+
 /// The cached entries of a directory.
 #[derive(Debug, Default)]
 pub(super) struct Names {
@@ -13,6 +15,7 @@ pub(super) struct Names {
     pub(super) whole: bool,
     /// [`State::replies`](super::State::replies) when a reply last added an entry.
     pub(super) kept: u64,
+    pub(super) lookups: LookupCount,
 }
 
 impl Names {
