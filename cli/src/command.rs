@@ -18,7 +18,7 @@ use crate::roles::{Launch, brick, namespace, scheduler, up};
 use crate::term::errors;
 use crate::term::help::{self, Group};
 use crate::term::logging::{self, LogOptions};
-use crate::user::{clone, ha, quota, snapshot, trash, volume, watch};
+use crate::user::{clone, ha, quota, snapshot, trash, volume, warm, watch};
 use crate::{install, monitor, node_admin, setup, upgrade, vms};
 
 /// The text of `--version`. The number is the newest protocol version that the program speaks.
@@ -29,7 +29,7 @@ static VERSION: LazyLock<String> =
 const GROUPS: &[Group] = &[
     Group { heading: "Set up a cluster", commands: "setup join leave token up install" },
     Group { heading: "Watch the cluster", commands: "status health dashboard alert metric stuck session" },
-    Group { heading: "Work with files", commands: "quota trash clone volume snapshot watch ha" },
+    Group { heading: "Work with files", commands: "quota trash clone warm volume snapshot watch ha" },
     Group { heading: "Administer storage", commands: "pool class check backup restore mirror salvage" },
     Group {
         heading: "Administer hosts and users",
@@ -160,6 +160,13 @@ enum Command {
     ///
     /// Exit code 0: the copy is complete and durable; 1: it was rejected, or the listed entries are missing from it.
     Clone(clone::CloneOptions),
+    /// Read trees into this host's page cache, so that later reads in any order are fast
+    ///
+    /// It reads 64 files at a time, in directory order. Below DIR it follows no symbolic link, opens no FIFO or device,
+    /// and enters no other filesystem. It warns if the files are larger than the host's free memory.
+    ///
+    /// Exit code 0: every file was read; 1: the listed entries could not be read.
+    Warm(warm::WarmOptions),
     /// Make directories volumes, which can have snapshots
     #[command(subcommand)]
     Volume(volume::Command),
@@ -306,6 +313,7 @@ pub fn run(args: Vec<OsString>, launch: fn(Launch, &LogOptions) -> Result<ExitCo
         Command::Watch(options) => watch::run(&options),
         Command::Trash(command) => trash::run(&command),
         Command::Clone(options) => clone::run(&options),
+        Command::Warm(options) => warm::run(&options),
         Command::Volume(command) => volume::run(&command),
         Command::Snapshot(command) => snapshot::run(command),
         Command::Mirror(options) => mirror::run(&options, &cli.log),

@@ -6,4 +6,5 @@ pub mod quota;
 pub mod snapshot;
 pub mod trash;
 pub mod volume;
+pub mod warm;
 pub mod watch;

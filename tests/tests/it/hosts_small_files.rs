@@ -170,6 +170,8 @@ fn close_waits_when_a_brick_is_nearly_full() -> Result<()> {
 fn programs_that_go_through_a_directory_need_few_requests() -> Result<()> {
     let mut m = Mounts::start()?;
     ["listed", "by-name"].iter().try_for_each(|dir| fill(&m.there.join(dir), FILES))?;
+    fs::create_dir(m.there.join("scattered"))?;
+    (0..FILES).try_for_each(|number| fs::write(file_in(&m.there.join("scattered"), number), ""))?;
     m.remount_there()?;
     let listing =
         m.count("meta_calls", || Run::new("ls").args(["-l", "listed"]).cwd(&m.here).ok().map(drop))?;
@@ -182,7 +184,46 @@ fn programs_that_go_through_a_directory_need_few_requests() -> Result<()> {
     };
     let ahead = m.count("readahead_files", read_all)?;
     ensure!(ahead > FILES / 2, "only {ahead} of {FILES} files were read ahead");
+    a_warmed_tree_is_read_without_a_brick_call(&m)?;
+    random_lookups_need_few_requests(&m)?;
     m.finish()
+}
+
+/// The numbers below [`FILES`], with long steps between them.
+fn scattered() -> impl Iterator<Item = u64> {
+    (0..FILES).map(|nth| nth * 173 % FILES)
+}
+
+fn a_warmed_tree_is_read_without_a_brick_call(m: &Mounts) -> Result<()> {
+    let dir = m.here.join("listed");
+    let bytes: usize = (0..FILES).map(|number| content(number).len()).sum();
+    let read_all = || {
+        scattered().try_for_each(|number| {
+            ensure!(fs::read(file_in(&dir, number))? == content(number), "file {number}");
+            Ok(())
+        })
+    };
+    // Other tests drop the kernel's caches of the whole host, so one attempt can fail.
+    let mut counts = Vec::new();
+    while counts.last() != Some(&0) {
+        ensure!(counts.len() < 3, "the passes after `warm` made {counts:?} brick calls");
+        let warm = Run::new(binary()?).args(["warm", "--json", "missing", "listed"]).cwd(&m.here);
+        let done = warm.run()?.exited_with(&[1])?;
+        ensure!(done.error_text().contains("cannot read missing"), "{}", done.error_text());
+        let report: serde_json::Value = serde_json::from_slice(&done.stdout)?;
+        ensure!(report["files"] == FILES && report["bytes"] == bytes && report["failed"] == 1, "{report}");
+        counts.push(m.count("brick_calls", read_all)?);
+    }
+    Ok(())
+}
+
+/// The mount has no lease on these files, as after a long pause.
+fn random_lookups_need_few_requests(m: &Mounts) -> Result<()> {
+    let dir = m.here.join("scattered");
+    let stat_all = || scattered().try_for_each(|number| Ok(file_in(&dir, number).metadata().map(drop)?));
+    let requests = m.count("meta_calls", stat_all)?;
+    ensure!(requests < FILES / 4, "{FILES} lookups in random order need {requests} RPCs");
+    Ok(())
 }
 
 #[test]

@@ -1,0 +1,119 @@
+//! `brickyard warm`: reads trees into this host's page cache. It works on any filesystem.
+//!
+//! One thread looks the files up in directory order, so that a mount fetches their attributes in pages. Other threads
+//! read them.
+
+mod walk;
+
+use std::io::{self, BufReader, Read};
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Instant;
+
+use anyhow::{Context, Result};
+use clap::Args;
+use files::units;
+use futures_util::{StreamExt, stream};
+use procfs::{Current, Meminfo};
+use serde_json::json;
+
+use super::volume::shown;
+use crate::term::progress::ProgressLine;
+use crate::term::{errors, show};
+use walk::{Found, Walk};
+
+/// The files that are read at the same time.
+const PARALLEL_FILES: usize = 64;
+/// The most bytes of one `read`.
+const READ_BYTES: usize = 1 << 20;
+
+/// Options of `brickyard warm`.
+#[derive(Debug, Clone, Args)]
+pub struct WarmOptions {
+    /// The directories to read
+    #[arg(value_name = "DIR", required = true)]
+    pub dirs: Vec<PathBuf>,
+    /// Print one JSON object instead of text
+    #[arg(long)]
+    pub json: bool,
+}
+
+#[derive(Debug, Default)]
+struct Totals {
+    files: u64,
+    bytes: u64,
+    /// The files and directories that could not be read.
+    failed: u64,
+}
+
+/// Reads the trees. An entry that fails is reported, and the others are still read.
+///
+/// # Errors
+/// The command cannot start its threads.
+pub fn run(options: &WarmOptions) -> Result<ExitCode> {
+    let began = Instant::now();
+    // Without this figure, only the warning is missing.
+    let free_bytes = Meminfo::current().ok().and_then(|memory| memory.mem_available);
+    let runtime = tokio::runtime::Builder::new_current_thread().build().context("cannot start threads")?;
+    let Totals { files, bytes, failed } = runtime.block_on(read_all(Walk::new(&options.dirs)))?;
+    let elapsed_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+    let too_little = free_bytes.filter(|free| bytes > *free);
+    if options.json {
+        let report = json!({
+            "files": files,
+            "bytes": bytes,
+            "failed": failed,
+            "elapsed_ms": elapsed_ms,
+            "exceeds_memory": too_little.is_some(),
+        });
+        println!("{report}");
+    } else {
+        let files = show::counted(files, "file", "files");
+        println!("read {files}, {}, in {}", units::size(bytes), units::duration_ms(elapsed_ms));
+    }
+    if let Some(free) = too_little {
+        eprintln!(
+            "brickyard: the files have {}, and this host had {} of free memory, so only a part of them stays cached",
+            units::size(bytes),
+            units::size(free)
+        );
+    }
+    Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+async fn read_all(walk: Walk) -> Result<Totals> {
+    let start = |found: Result<Found>| {
+        tokio::task::spawn_blocking(move || {
+            let found = found?;
+            read(&found).with_context(|| format!("cannot read {}", shown(&found.path)))
+        })
+    };
+    let mut reads = stream::iter(walk).map(start).buffer_unordered(PARALLEL_FILES);
+    let mut totals = Totals::default();
+    let mut progress = ProgressLine::new("read");
+    while let Some(outcome) = reads.next().await {
+        match outcome.context("a thread has failed")? {
+            Ok(bytes) => {
+                totals.files += 1;
+                totals.bytes += bytes;
+                progress.show(totals.bytes);
+            }
+            Err(error) => {
+                // Dropping the old line erases it.
+                progress = ProgressLine::new("read");
+                errors::report(&error);
+                totals.failed += 1;
+            }
+        }
+    }
+    Ok(totals)
+}
+
+/// Reads a file up to the size that the walk has seen, so that a growing file ends. Returns the bytes.
+fn read(found: &Found) -> io::Result<u64> {
+    let size = found.node.meta.len();
+    // A mount with `-o streams=N` bypasses the page cache for the first handle of a large file.
+    let _first = (size > READ_BYTES as u64).then(|| found.node.open_for_reading()).transpose()?;
+    let file = found.node.open_for_reading()?;
+    io::copy(&mut BufReader::with_capacity(READ_BYTES, file.take(size)), &mut io::sink())
+}
