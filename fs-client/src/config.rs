@@ -122,7 +122,7 @@ impl ClientConfig {
     pub fn for_mount(client: NodeId, namespaces: Vec<Endpoint>) -> Self {
         let plain = Self::new(client, namespaces);
         let buffers = plain.window_bytes + 2 * plain.uncommitted_bytes + plain.readahead_bytes;
-        let growth = crate::memory::limit_bytes() / MEMORY_DIVISOR / buffers;
+        let growth = wire::memory::limit_bytes() / MEMORY_DIVISOR / buffers;
         let max_growth = u16::try_from(growth).unwrap_or(u16::MAX).max(1);
         Self { closes_every: Duration::from_millis(20), max_growth, ..plain }
     }

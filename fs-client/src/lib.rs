@@ -22,7 +22,6 @@ mod client;
 mod config;
 mod errno;
 mod error;
-mod memory;
 mod metrics;
 mod mount;
 mod saved;

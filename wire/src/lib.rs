@@ -9,7 +9,7 @@
 //! - [`frame`], [`handshake`], [`net`]: RPC over QUIC, TLS or memory
 //! - [`version`], [`codec`]: protocol versions, and the encoding of messages in them
 //! - [`grant`]: how a restricted client proves its right to a file to a brick
-//! - [`buffer`]: reusable memory for payloads
+//! - [`buffer`], [`memory`]: reusable memory for payloads, and how much memory a process may use
 //! - [`eager`]: how work starts without waking another thread
 //! - [`join`] and [`host_token`]: how a host obtains its certificates
 //! - [`leader`]: how a caller finds the namespace's leader
@@ -45,6 +45,7 @@ pub mod layer;
 pub mod layout;
 pub mod leader;
 pub mod map;
+pub mod memory;
 pub mod meta;
 pub mod net;
 mod outdated_layers;

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 /// The machine's memory, or the lowest limit of the process's control groups (cgroup v2), in bytes.
-pub(crate) fn limit_bytes() -> usize {
+pub fn limit_bytes() -> usize {
     let machine = rustix::system::sysinfo();
     let total = (machine.totalram as usize).saturating_mul(machine.mem_unit as usize);
     // A machine without these files has no such limit.
