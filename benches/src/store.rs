@@ -254,6 +254,7 @@ fn less(a: StoreCounters, b: StoreCounters) -> StoreCounters {
         commits: a.commits - b.commits,
         flushes: a.flushes - b.flushes,
         checkpoints: a.checkpoints - b.checkpoints,
+        ..StoreCounters::default()
     }
 }
 

@@ -257,6 +257,11 @@ impl Running {
         lock(&self.supervised).metrics.iter().map(|(brick, metrics)| (*brick, metrics.snapshot())).collect()
     }
 
+    /// The counters of each open brick's store. They start at 0 when a brick is reopened.
+    pub fn store_counters(&self) -> Vec<(BrickId, store::StoreCounters)> {
+        self.server.open().iter().map(|brick| (brick.cluster.id, brick.disk.store.counters())).collect()
+    }
+
     /// The newest cluster map that any of the bricks has.
     pub fn map(&self) -> Option<Arc<ClusterMap>> {
         self.server.open().iter().map(|brick| brick.cluster.map()).max_by_key(|map| map.epoch)

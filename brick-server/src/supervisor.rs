@@ -31,6 +31,7 @@ use crate::config::{self, Config};
 use crate::disk::commit::Committer;
 use crate::disk::locks::ChunkLocks;
 use crate::disk::pool::Pool;
+use crate::disk::running_reads::RunningReads;
 use crate::disk::{Directory, Disk};
 use crate::error::Error;
 use crate::metrics::Metrics;
@@ -167,6 +168,7 @@ impl Supervisor {
             committer: committer.map_err(Error::Thread)?,
             pool: Pool::start(&name, self.config.threads, config::POOL_JOBS).map_err(Error::Thread)?,
             locks: ChunkLocks::default(),
+            running_reads: (self.config.limits.read_cache_bytes > 0).then(RunningReads::default),
             directory: Some(Directory { path: self.config.dir.clone(), lives: lives.into(), held }),
         };
         let brick = Arc::new(Brick::new(Parts {

@@ -295,6 +295,11 @@ pub fn run(args: Vec<OsString>, launch: fn(Launch, &LogOptions) -> Result<ExitCo
         Command::Brick(mut options) => {
             match options.command.take() {
                 Some(brick::Command::Admin(command)) => return bricks::run(command),
+                Some(brick::Command::MoveIndex(options)) => {
+                    let index = store::dir::move_index(&options.dir, options.index_dir.as_deref())?;
+                    crate::println!("the index of {} is in {}", options.dir.display(), index.display());
+                    return Ok(ExitCode::SUCCESS);
+                }
                 Some(brick::Command::Add(bricks)) => (options.bricks, options.prepare) = (bricks, true),
                 None => {}
             }

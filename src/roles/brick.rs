@@ -212,12 +212,14 @@ async fn prepare(options: &Options, scanned: Scan) -> Result<Prepared> {
     if bricks.is_empty() {
         return Err(brick_dir::combined_error(unusable));
     }
+    place_indexes(options, &bricks).await?;
     if options.prepare {
         bricks.iter().try_for_each(|brick_dir| save_for_next_start(brick_dir, &server))?;
     }
     Ok(Prepared {
         copy_rate: options.copy_rate,
         scrub_rate: options.scrub_rate,
+        read_cache: options.read_cache,
         worker_wanted: Arc::default(),
         remote_reader: fs_client::LayerReader::shared(net.clone(), credential.namespaces().to_vec()),
         net,
@@ -226,6 +228,22 @@ async fn prepare(options: &Options, scanned: Scan) -> Result<Prepared> {
         brick_dirs: bricks,
         unusable,
     })
+}
+
+/// Moves the indexes to `--index-dir`. A server only logs a failure, so that one brick does not hold up the others.
+async fn place_indexes(options: &Options, bricks: &[BrickDir]) -> Result<()> {
+    let Some(to) = &options.bricks.index_dir else { return Ok(()) };
+    for brick_dir in bricks {
+        let from = brick_dir.dir.clone();
+        let to = to.clone();
+        let moved = tokio::task::spawn_blocking(move || dir::move_index(&from, Some(to.as_path())));
+        match moved.await.context("a thread panicked")?.context("--index-dir") {
+            Ok(index) => tracing::info!(index = %index.display(), "the index is in --index-dir"),
+            Err(error) if options.prepare => return Err(error),
+            Err(error) => tracing::error!("{}", errors::one_line(&error)),
+        }
+    }
+    Ok(())
 }
 
 /// Saves the server's address for `brick add`. A running brick would not see the change, so its directory is rejected.

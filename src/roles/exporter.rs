@@ -197,6 +197,15 @@ pub fn bricks(running: &brick_server::Running, net: &Net) -> Vec<Sample> {
         ];
         samples.extend(own.map(|own| Sample { brick: Some(brick.to_string()), ..sample(own) }));
     }
+    for (brick, counted) in running.store_counters() {
+        let own = [
+            ("disk_read_bytes", counted.read_bytes, "Bytes read from the data files."),
+            ("cache_hits", counted.cache_hits, "Blocks of 4 KiB that clients got from the read cache."),
+            ("cache_misses", counted.cache_misses, "Blocks of 4 KiB that clients got from the disk."),
+            ("cache_bytes_now", counted.cache_bytes, "Bytes in the read cache."),
+        ];
+        samples.extend(own.map(|own| Sample { brick: Some(brick.to_string()), ..sample(own) }));
+    }
     for (brick, counted) in running.metrics() {
         let own = described(counted.each(), brick_server::Snapshot::HELP);
         samples.extend(own.map(|own| Sample { brick: Some(brick.to_string()), ..own }));

@@ -6,6 +6,7 @@ pub mod gauges;
 pub mod locks;
 pub mod pool;
 mod reads;
+pub mod running_reads;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -30,6 +31,7 @@ use commit::Committer;
 use locks::{ChunkGuard, ChunkLocks};
 pub use pool::Cost;
 use pool::{Pool, PoolError};
+use running_reads::RunningReads;
 
 /// An open brick directory.
 pub struct Directory {
@@ -50,6 +52,8 @@ pub struct Disk {
     /// For small reads. `None` without io_uring.
     pub ring: Option<ReadRing>,
     pub locks: ChunkLocks,
+    /// `None` without a read cache.
+    pub running_reads: Option<RunningReads>,
     /// `None` in a simulation.
     pub directory: Option<Directory>,
 }

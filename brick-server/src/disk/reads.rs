@@ -16,20 +16,24 @@ use super::{Cost, Disk};
 use crate::error::status_of;
 
 impl Disk {
-    /// Up to `len` verified bytes from `offset`. The errors are those of [`Disk::try_run_as`].
+    /// Up to `len` verified bytes from `offset`, through the read cache. The errors are those of [`Disk::try_run_as`].
     pub async fn read(
         &self,
         key: ChunkKey,
         offset: u32,
         len: u32,
     ) -> Result<Result<ReadBytes, StoreError>, Status> {
+        let _running = match &self.running_reads {
+            Some(reads) => Some(reads.enter(key, offset..offset.saturating_add(len)).await),
+            None => None,
+        };
         let cost = if (len as usize) < BULK_BYTES { Cost::Small } else { Cost::Bulk };
         if cost == Cost::Small
             && let Some(found) = self.read_through_ring(key, (offset, len)).await
         {
             return Ok(Ok(found));
         }
-        self.try_run_as(cost, move |store| store.read(key, offset, len)).await
+        self.try_run_as(cost, move |store| store.read_cached(key, offset, len)).await
     }
 
     /// What a chunk has in each of these blocks, up to its end. The blocks of one read need no disk thread if their
@@ -103,6 +107,7 @@ pub(super) mod tests {
             ring: store.start_ring(),
             store,
             locks: Default::default(),
+            running_reads: Some(Default::default()),
             directory: None,
         }
     }
@@ -180,6 +185,22 @@ pub(super) mod tests {
         assert!(is_pending(&mut read));
         write(&*disk.store, 0, &[9; 4096]);
         assert_eq!(read.await.unwrap().unwrap().data, vec![9; 4096]);
+        assert_eq!(disk.store.counters().cache_bytes, 0, "the freed block is not cached");
+    }
+
+    /// Small reads use the ring if there is one. The ranges of one size overlap by half.
+    #[tokio::test]
+    async fn concurrent_reads_share_one_disk_read() {
+        let expected = content();
+        for (io, len) in [(Io::Auto, 16 << 10), (Io::Auto, 512 << 10), (Io::Threads, 16 << 10)] {
+            let (_dir, disk) = filled(io);
+            let offsets: Vec<u32> = (0..24).map(|nth| nth % 3 * len / 2).collect();
+            let reads = join_all(offsets.iter().map(|offset| disk.read(KEY, *offset, len))).await;
+            for (offset, read) in offsets.iter().zip(reads) {
+                assert!(read.unwrap().unwrap().data == expected[*offset as usize..][..len as usize]);
+            }
+            assert_eq!(disk.store.counters().read_bytes, 2 * u64::from(len), "{io:?}");
+        }
     }
 
     #[tokio::test]

@@ -192,6 +192,7 @@ impl Cluster {
             ring: None,
             store: dynamic,
             locks: ChunkLocks::default(),
+            running_reads: Some(Default::default()),
             directory: None,
         };
         let brick = Arc::new(Brick::new(Parts {

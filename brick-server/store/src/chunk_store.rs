@@ -192,25 +192,33 @@ pub trait ChunkStore: Send + Sync + 'static {
     /// [`StoreError::Failed`].
     fn chunk(&self, key: ChunkKey) -> Result<Option<Header>, StoreError>;
 
-    /// Up to `len` bytes from `offset`, verified.
+    /// Up to `len` bytes from `offset`, verified. It bypasses the read cache, so it finds corruption on the disk.
     ///
     /// # Errors
     /// [`StoreError::Corrupt`], [`StoreError::Failed`].
     fn read(&self, key: ChunkKey, offset: u32, len: u32) -> Result<ReadBytes, StoreError>;
+
+    /// Like [`ChunkStore::read`], but through the read cache. It is for clients, and not for a check or a repair.
+    ///
+    /// # Errors
+    /// As [`ChunkStore::read`].
+    fn read_cached(&self, key: ChunkKey, offset: u32, len: u32) -> Result<ReadBytes, StoreError> {
+        self.read(key, offset, len)
+    }
 
     /// Starts a ring for [`PlannedRead::transfer`] on the current runtime, if the store can use io_uring.
     fn start_ring(&self) -> Option<ReadRing> {
         None
     }
 
-    /// Looks up the blocks of a read of `(offset, len)`. If it returns `None`, [`ChunkStore::read`] gives the bytes or
-    /// the error.
+    /// Looks up the blocks of a read of `(offset, len)`, and takes those that the read cache has. If it returns `None`,
+    /// [`ChunkStore::read_cached`] gives the bytes or the error.
     fn plan_read(&self, _key: ChunkKey, _range: (u32, u32), _how: Lookup) -> Option<PlannedRead> {
         None
     }
 
-    /// Verifies a read after its transfer. It does not block. If it returns `None`, [`ChunkStore::read`] gives the bytes
-    /// or the error.
+    /// Verifies a read after its transfer. It does not block. If it returns `None`, [`ChunkStore::read_cached`] gives the
+    /// bytes or the error.
     fn finish_read(&self, _read: PlannedRead) -> Option<ReadBytes> {
         None
     }

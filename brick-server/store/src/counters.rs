@@ -17,6 +17,12 @@ pub struct StoreCounters {
     pub index_bytes: u64,
     /// Read from the data files.
     pub read_bytes: u64,
+    /// The number of blocks that clients got from the read cache.
+    pub cache_hits: u64,
+    /// The number of blocks that clients got from the data files.
+    pub cache_misses: u64,
+    /// What the read cache holds now.
+    pub cache_bytes: u64,
     /// The number of commits that made something durable.
     pub commits: u64,
     /// The number of disk flushes.
@@ -45,6 +51,10 @@ pub struct Counters {
     pub owner_bytes: AtomicU64,
     /// See [`StoreCounters::read_bytes`].
     pub read_bytes: AtomicU64,
+    /// See [`StoreCounters::cache_hits`].
+    pub cache_hits: AtomicU64,
+    /// See [`StoreCounters::cache_misses`].
+    pub cache_misses: AtomicU64,
     /// See [`StoreCounters::commits`].
     pub commits: AtomicU64,
     /// See [`StoreCounters::flushes`].
@@ -59,8 +69,8 @@ pub fn add(counter: &AtomicU64, n: u64) {
 }
 
 impl Counters {
-    /// A snapshot, with the index's count.
-    pub fn read(&self, index_bytes: u64) -> StoreCounters {
+    /// A snapshot, with the numbers of the index and of the read cache.
+    pub fn read(&self, index_bytes: u64, cache_bytes: u64) -> StoreCounters {
         let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         StoreCounters {
             payload_bytes: get(&self.payload_bytes),
@@ -69,6 +79,9 @@ impl Counters {
             owner_bytes: get(&self.owner_bytes),
             index_bytes,
             read_bytes: get(&self.read_bytes),
+            cache_hits: get(&self.cache_hits),
+            cache_misses: get(&self.cache_misses),
+            cache_bytes,
             commits: get(&self.commits),
             flushes: get(&self.flushes),
             checkpoints: get(&self.checkpoints),

@@ -6,7 +6,7 @@
 //! DIR/data.N        4 KiB blocks, in no order (see `disk`, `blocks`)
 //! DIR/journal.0/.1  the commits since the last checkpoint (see `journal`)
 //! DIR/summary.0/.1  earlier index changes, while the index has no free space (see `journal::spill`)
-//! DIR/index/        RocksDB: chunk -> version, length, blocks, checksums (see `index`)
+//! DIR/index/        RocksDB: chunk -> version, length, blocks, checksums (see `index`); or a link to it
 //! DIR/owners.N      block -> the chunk that it was written for (see `owners`)
 //! DIR/free          the free blocks, between a clean stop and the next start (see `blocks::free_list`)
 //! DIR/hints         inode -> path (see `state::path_hints`)
@@ -30,7 +30,7 @@
 //! | [`dir`] | formats, identifies, locks and opens a brick directory |
 //! | `engine` | the implementation of [`ChunkStore`]: writes, commits, checkpoints and recovery |
 //! | `chunk_store`, `error`, `counters` | the interface |
-//! | `journal` | the log, the index's write buffer and its spill files |
+//! | `journal`, `cache` | the log, the index's write buffer and its spill files; the read cache |
 //! | [`index`], `owners`, `blocks`, [`state`] | chunk metadata, block owners, free space, and small state files |
 //! | [`checksum`], [`disk`] | block checksums and block I/O |
 //!
@@ -49,6 +49,7 @@
 //! The store knows nothing of files, replication or the network.
 
 mod blocks;
+mod cache;
 pub mod checksum;
 mod chunk_store;
 mod counters;

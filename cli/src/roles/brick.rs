@@ -35,6 +35,10 @@ pub struct Options {
     /// Rate limit per second for each brick's scrub, which should read the disk once a week [default: 50M]
     #[arg(long, value_name = "SIZE", env = "BRICKYARD_SCRUB_RATE", value_parser = copy_rate)]
     pub scrub_rate: Option<u64>,
+    /// Memory for each brick's read cache, up to half of the host's; 0 turns it off [default: 256M, or 1/128 of the
+    /// memory if that is less]
+    #[arg(long, value_name = "SIZE", env = "BRICKYARD_READ_CACHE", value_parser = cache_size)]
+    pub read_cache: Option<u64>,
     /// The address for metrics.
     #[command(flatten)]
     pub metrics: MetricsOptions,
@@ -47,6 +51,8 @@ pub enum Command {
     /// service
     #[command(mut_arg("join", |join| join.required(true)))]
     Add(Bricks),
+    /// Move the index of a stopped brick on this host to another disk, or back
+    MoveIndex(MoveIndex),
     /// The subcommands for a running cluster.
     #[command(flatten)]
     Admin(bricks::Command),
@@ -80,6 +86,40 @@ pub struct Bricks {
     /// Disk class of the bricks that this creates, such as ssd or hdd; `brickyard brick set-class` changes it later
     #[arg(long, value_name = "CLASS", env = "BRICKYARD_DISK_CLASS", conflicts_with = "replace", value_parser = disk_class)]
     pub disk_class: Option<DiskClass>,
+    /// Keep each brick's index in a subdirectory of DIR, such as on an SSD; moves existing indexes; saved for later
+    /// starts
+    #[arg(long, value_name = "DIR", value_parser = index_dir)]
+    pub index_dir: Option<PathBuf>,
+}
+
+/// Options of `brickyard brick move-index`.
+#[derive(Debug, Clone, Args)]
+pub struct MoveIndex {
+    /// Directory of the brick
+    #[arg(long, value_name = "DIR")]
+    pub dir: PathBuf,
+    /// Move the index into a subdirectory of DIR
+    #[arg(long, value_name = "DIR", value_parser = index_dir, required_unless_present = "back")]
+    pub index_dir: Option<PathBuf>,
+    /// Move the index into the brick's directory
+    #[arg(long, conflicts_with = "index_dir")]
+    pub back: bool,
+}
+
+/// The directory is never created, because its absence may mean that a disk is not mounted.
+fn index_dir(text: &str) -> Result<PathBuf, String> {
+    let dir = PathBuf::from(text);
+    if dir.is_dir() { Ok(dir) } else { Err("it is not a directory: mount its disk, or create it".to_owned()) }
+}
+
+fn cache_size(text: &str) -> Result<u64, String> {
+    let most = wire::memory::limit_bytes() as u64 / 2;
+    match units::parse_size(text)? {
+        bytes if bytes > most => {
+            Err(format!("give at most half of the memory, which is {}", units::size(most)))
+        }
+        bytes => Ok(bytes),
+    }
 }
 
 fn copy_rate(text: &str) -> Result<u64, String> {

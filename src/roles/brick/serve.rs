@@ -69,6 +69,8 @@ pub struct Prepared {
     pub copy_rate: Option<u64>,
     /// See [`brick_server::Config::scrub_bytes_per_second`]. `None` means the default.
     pub scrub_rate: Option<u64>,
+    /// See [`store::Limits::read_cache_bytes`]. `None` means the default.
+    pub read_cache: Option<u64>,
     /// See [`brick_server::Config::worker_wanted`].
     pub worker_wanted: Arc<Notify>,
     /// See [`brick_server::Config::remote_reader`].
@@ -92,7 +94,9 @@ impl Prepared {
             self.credential.namespaces().to_vec(),
         );
         let copy_bytes_per_second = self.copy_rate.unwrap_or(usual.copy_bytes_per_second);
+        let read_cache_bytes = self.read_cache.unwrap_or(usual.limits.read_cache_bytes);
         brick_server::Config {
+            limits: store::Limits { read_cache_bytes, ..usual.limits },
             copy_bytes_per_second,
             scrub_bytes_per_second: self.scrub_rate.unwrap_or(usual.scrub_bytes_per_second),
             worker_wanted: self.worker_wanted.clone(),

@@ -84,6 +84,38 @@ pub enum DirError {
         /// Which part.
         part: String,
     },
+    /// Its index is on another disk, and is not there.
+    #[error(
+        "the index of {dir} is missing from {index}: check that its disk is mounted; if that disk is lost, recreate the \
+         brick from its replicas (`brickyard brick --replace` in an empty directory), or extract the files with \
+         `brickyard salvage`, which needs no index", dir = dir.display(), index = index.display()
+    )]
+    IndexMissing {
+        /// The directory.
+        dir: PathBuf,
+        /// The target of its link.
+        index: PathBuf,
+    },
+    /// Its index belongs to another brick.
+    #[error(
+        "{index} is the index of another brick than {dir}: restore its own index, or correct the link {dir}/index",
+        dir = dir.display(), index = index.display()
+    )]
+    OtherIndex {
+        /// The directory.
+        dir: PathBuf,
+        /// The foreign index.
+        index: PathBuf,
+    },
+    /// The index cannot be moved to this place.
+    #[error(
+        "cannot move the index to {index}: that exists already, or lies inside the brick or its index; choose another \
+         directory", index = index.display()
+    )]
+    IndexDestination {
+        /// The place.
+        index: PathBuf,
+    },
     /// Another process serves it.
     #[error("{dir} is in use by process {holder}; stop that one first", dir = dir.display())]
     InUse {

@@ -8,7 +8,10 @@
 //!    (`a_damaged_identity_is_mended_from_its_copy`).
 
 mod error;
+mod index_dir;
 mod sharing;
+#[cfg(test)]
+mod tests;
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -32,6 +35,7 @@ use crate::state::incarnations::{self, INCARNATIONS_FILE, Incarnations};
 use crate::state::path_hints::{HINTS_FILE, PathHints};
 use crate::state::saved_map::{self, MAP_FILE};
 pub use error::DirError;
+pub use index_dir::{find_index, move_index};
 use sharing::Sharing;
 
 /// Version of the directory's format.
@@ -49,7 +53,7 @@ const IDENTITY_COPY: &str = "brick.json.copy";
 /// The subdirectory in which the brick server keeps its own files. The store ignores it.
 pub const NODE_DIR: &str = "node";
 const LOCK_FILE: &str = "lock";
-/// The directory of the index.
+/// The directory of the index, or a symbolic link to it.
 pub const INDEX_DIR: &str = "index";
 /// The two segments of the journal.
 pub const JOURNAL_FILES: [&str; 2] = ["journal.0", "journal.1"];
@@ -172,6 +176,7 @@ pub fn format_as(dir: &Path, cluster: ClusterId, brick: BrickId, store: StoreId)
         fs::remove_dir_all(&index).map_err(at(&index))?;
     }
     drop(RocksIndex::create(&index).map_err(|why| DirError::Index { dir: dir.to_owned(), why })?);
+    index_dir::claim(&index, store)?;
     for name in [file_name(0).as_str(), OWNERS_FILE, JOURNAL_FILES[0], JOURNAL_FILES[1]] {
         let path = dir.join(name);
         File::create(&path).and_then(|file| file.sync_all()).map_err(at(&path))?;
@@ -369,14 +374,14 @@ impl LockedDir {
     pub fn acquire(dir: &Path, cluster: ClusterId, brick: Option<BrickId>) -> Result<LockedDir, DirError> {
         let identity = identify_as(dir, cluster, brick)?;
         let device = fs::metadata(dir).map_err(at(dir))?.dev();
-        let current = format!("{INDEX_DIR}/CURRENT");
         let data = file_name(0);
-        for part in [&data, JOURNAL_FILES[0], JOURNAL_FILES[1], OWNERS_FILE, INDEX_DIR, &current] {
+        for part in [&data, JOURNAL_FILES[0], JOURNAL_FILES[1], OWNERS_FILE] {
             let part = part.to_owned();
             if !dir.join(&part).exists() {
                 return Err(DirError::Missing { dir: dir.to_owned(), part });
             }
         }
+        find_index(dir, identity.store)?;
         let lock = lock_dir(dir)?;
         close_to_others(dir).map_err(at(dir))?;
         repair_identity(dir)?;
@@ -431,7 +436,10 @@ impl LockedDir {
             _ => limits.io,
         };
         let backend = IoBackend::choose(mode);
-        let index = RocksIndex::open(&dir.join(INDEX_DIR), backend.watchdog().clone())
+        let watchdog = backend.watchdog();
+        let is_elsewhere = dir.join(INDEX_DIR).is_symlink();
+        let watchdog = if is_elsewhere { watchdog.second_disk() } else { watchdog };
+        let index = RocksIndex::open(&find_index(&dir, self.identity.store)?, watchdog.clone())
             .map_err(|why| DirError::Index { dir: dir.clone(), why })?;
         create_spill_files(&dir)?;
         let medium = Medium {

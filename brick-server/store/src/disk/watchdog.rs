@@ -10,7 +10,7 @@
 //!    time (`concurrent_requests_share_the_busy_time`).
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use super::ServiceTime;
@@ -41,6 +41,7 @@ struct Calls {
     /// By [`Kind`].
     kinds: [Outstanding; 3],
     meter: Mutex<Meter>,
+    second_disk: OnceLock<Watchdog>,
 }
 
 /// Sums the time in which the disk has had a measured request.
@@ -73,6 +74,7 @@ impl Default for Watchdog {
             begun: Instant::now(),
             kinds: Default::default(),
             meter: Mutex::default(),
+            second_disk: OnceLock::new(),
         }))
     }
 }
@@ -87,6 +89,11 @@ pub struct PendingIo {
 }
 
 impl Watchdog {
+    /// The watchdog of an index on another disk. Its stall counts here too, and the work of this disk does not end it.
+    pub fn second_disk(&self) -> &Watchdog {
+        self.0.second_disk.get_or_init(Watchdog::default)
+    }
+
     /// Registers a read.
     pub fn read(&self) -> PendingIo {
         self.begin(Kind::Read)
@@ -124,7 +131,8 @@ impl Watchdog {
             0 => 0,
             _ => now.saturating_sub(kind.last.load(Ordering::Acquire)),
         };
-        Duration::from_millis(self.0.kinds.iter().map(of).max().unwrap_or(0))
+        let own = Duration::from_millis(self.0.kinds.iter().map(of).max().unwrap_or(0));
+        self.0.second_disk.get().map_or(own, |second| own.max(second.stalled_for()))
     }
 }
 
@@ -181,6 +189,18 @@ mod tests {
         meter.begin(at(5000));
         meter.end(2, at(5016));
         assert_eq!(meter.total, ServiceTime { busy: Duration::from_millis(816), requests: 102 });
+    }
+
+    #[test]
+    fn stall_of_a_second_disk_is_not_hidden() {
+        const A_WHILE: Duration = Duration::from_millis(20);
+        let watchdog = Watchdog::default();
+        let hangs = watchdog.second_disk().write();
+        wait(&watchdog, A_WHILE);
+        drop(watchdog.write());
+        assert!(watchdog.stalled_for() >= A_WHILE);
+        drop(hangs);
+        assert_eq!(watchdog.stalled_for(), Duration::ZERO);
     }
 
     #[test]

@@ -13,6 +13,7 @@ use super::Engine;
 use super::layers::{bits_in, cover_in};
 use super::prepare::{Edit, PreparedChange};
 use super::publish::Blocks;
+use super::read::Source;
 use super::space::Need;
 use crate::disk::aligned::Aligned;
 use crate::disk::{BLOCK, Disk, ServiceTime};
@@ -34,12 +35,11 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
     }
 
     fn read(&self, key: ChunkKey, offset: u32, len: u32) -> Result<ReadBytes, StoreError> {
-        let (found, lost) = self.read_verified(key, offset, len)?;
-        if lost.is_empty() {
-            return Ok(found);
-        }
-        let blocks = lost.iter().map(|lost| lost.block).collect();
-        Err(StoreError::Corrupt { key, version: found.version, blocks })
+        self.read_intact(key, offset, len, Source::Disk)
+    }
+
+    fn read_cached(&self, key: ChunkKey, offset: u32, len: u32) -> Result<ReadBytes, StoreError> {
+        self.read_intact(key, offset, len, Source::CacheFirst)
     }
 
     fn start_ring(&self) -> Option<ReadRing> {
@@ -60,7 +60,7 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
         offset: u32,
         len: u32,
     ) -> Result<(ReadBytes, Vec<LostBlock>), StoreError> {
-        self.read_verified(key, offset, len)
+        self.read_verified(key, offset, len, Source::Disk)
     }
 
     fn prepare(
@@ -284,7 +284,7 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
     }
 
     fn counters(&self) -> StoreCounters {
-        self.counters.read(self.index.written_bytes())
+        self.counters.read(self.index.written_bytes(), self.cache.bytes())
     }
 
     fn commit(&self) -> Result<(), StoreError> {

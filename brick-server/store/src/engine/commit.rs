@@ -188,7 +188,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         let mut deferred = lock(&self.deferred);
         let mut blocks = lock(&self.blocks);
         for run in &generation.freed {
-            blocks.release(*run, &mut |block| deferred.forget(block));
+            blocks.release(*run, &mut |block| self.forget_freed(&mut deferred, block));
         }
     }
 

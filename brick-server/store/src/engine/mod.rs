@@ -35,6 +35,7 @@ use wire::id::ChunkVersion;
 
 use crate::blocks::free_list::FreeListFile;
 use crate::blocks::reservation::SharedBlocks;
+use crate::cache::{self, ReadCache};
 use crate::counters::{Counters, add};
 use crate::disk::aligned::Aligned;
 use crate::disk::{BLOCK, Disk, Io, WritePart, gather, is_full};
@@ -75,6 +76,8 @@ pub struct Limits {
     pub deferred_bytes: u64,
     /// The write buffer is flushed to the index at this many bytes, in slices of at most twice as many. Default 4 MiB.
     pub write_buffer_bytes: u64,
+    /// The size of the read cache, in bytes. 0 turns it off. Default 256 MiB, and at most 1/128 of the memory.
+    pub read_cache_bytes: u64,
     /// The I/O mode. The variable `BRICKYARD_DISK_IO` (`threads`, `buffered`) overrides it.
     pub io: Io,
 }
@@ -91,6 +94,7 @@ impl Default for Limits {
             journal_data_bytes: 512 << 10,
             deferred_bytes: 8 << 20,
             write_buffer_bytes: 4 << 20,
+            read_cache_bytes: cache::default_bytes(),
             io: Io::Auto,
         }
     }
@@ -106,6 +110,7 @@ pub struct Engine<D, I> {
     blocks: SharedBlocks,
     overlay: Mutex<Overlay>,
     deferred: Mutex<Deferred>,
+    cache: ReadCache,
     /// Block owners that the owner table must have by the next checkpoint.
     pending_owners: Mutex<PendingOwners>,
     stripes: Vec<Stripe>,
@@ -175,6 +180,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
             blocks: parts.blocks,
             overlay: Mutex::default(),
             deferred: Mutex::default(),
+            cache: ReadCache::new(parts.limits.read_cache_bytes),
             pending_owners: Mutex::new(parts.pending_owners),
             stripes: (0..STRIPES).map(|_| Stripe::default()).collect(),
             group_commit: GroupCommit::default(),
@@ -331,11 +337,33 @@ impl<D: Disk, I: Index> Engine<D, I> {
 
     /// Reads the blocks of `slots`, with zeros for holes. Returns the indices of the slots that fail their checksum.
     fn read_slots(&self, slots: &[Option<Slot>], into: &mut [u8]) -> Result<Vec<usize>, StoreError> {
-        let runs = self.fill_from_memory(slots, into);
+        self.read_runs(self.fill_from_memory(slots, into), into)?;
+        Ok(self.corrupt_slots(slots, into))
+    }
+
+    fn read_runs(&self, runs: Vec<gather::Piece>, into: &mut [u8]) -> Result<(), StoreError> {
         let read_bytes =
             gather::read(&self.disk, runs, into).map_err(|e| self.fail(format!("reading: {e}")))?;
         add(&self.counters.read_bytes, read_bytes);
-        Ok(corrupt_slots(slots, into))
+        Ok(())
+    }
+
+    /// The indices of the slots whose blocks fail their checksum. These leave the read cache, which would hide them.
+    fn corrupt_slots(&self, slots: &[Option<Slot>], blocks: &[u8]) -> Vec<usize> {
+        let mut corrupt = Vec::new();
+        for (at, (slot, bytes)) in slots.iter().zip(blocks.chunks_exact(BLOCK)).enumerate() {
+            if let Some(slot) = slot.filter(|slot| slot.checksum != checksum::of(bytes)) {
+                self.cache.forget(slot.position);
+                corrupt.push(at);
+            }
+        }
+        corrupt
+    }
+
+    /// Drops the copies in memory of a block that becomes free.
+    fn forget_freed(&self, deferred: &mut Deferred, position: u64) {
+        deferred.forget(position);
+        self.cache.forget(position);
     }
 
     /// One block of a chunk, verified.
@@ -376,11 +404,4 @@ fn slots_in<E>(blocks: Range<u32>, group: impl Fn(u32) -> Result<Group, E>) -> R
         block += count;
     }
     Ok(out)
-}
-
-/// The indices of the slots whose blocks fail their checksum.
-fn corrupt_slots(slots: &[Option<Slot>], blocks: &[u8]) -> Vec<usize> {
-    let blocks = slots.iter().zip(blocks.chunks_exact(BLOCK)).enumerate();
-    let bad = blocks.filter(|(_, (slot, bytes))| slot.is_some_and(|s| s.checksum != checksum::of(bytes)));
-    bad.map(|(at, _)| at).collect()
 }

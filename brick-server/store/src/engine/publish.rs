@@ -92,7 +92,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
             if active.fresh.contains_key(&position) && !blocks.is_shared(position) {
                 active.fresh.remove(&position);
                 blocks.release(crate::blocks::allocator::Run::one(position), &mut |block| {
-                    deferred.forget(block)
+                    self.forget_freed(&mut deferred, block);
                 });
             } else {
                 push_block(&mut active.freed, position);

@@ -5,6 +5,7 @@
 //!
 //! 1. It returns bytes only if no chunk of its stripe has changed since the lookup, and all blocks match their checksums
 //!    (`brick-server`: `chunk_that_changes_during_a_read_is_read_again`, `corrupt_block_is_reported`).
+//! 2. It fills the [read cache](crate::cache) under the stripe, as a blocking read does.
 
 use std::ops::Range;
 use std::sync::atomic::Ordering;
@@ -15,10 +16,11 @@ use wire::chunk::ChunkKey;
 use wire::id::ChunkVersion;
 
 use super::layers::{bits_in, cover_in, groups_with};
-use super::{Engine, corrupt_slots, slots_in};
+use super::{Engine, slots_in};
 use crate::chunk_store::{Lookup, PlannedRead};
 use crate::counters::add;
 use crate::disk::aligned::Aligned;
+use crate::disk::gather::Piece;
 use crate::disk::{BLOCK, Disk};
 use crate::index::record::{Group, Header, Slot};
 use crate::index::{Index, IndexChange};
@@ -26,6 +28,14 @@ use crate::mutex::lock;
 use crate::{Cover, ReadBytes, StoreError};
 
 const BLOCK_U32: u32 = BLOCK as u32;
+
+/// Where a read takes its blocks from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Source {
+    Disk,
+    /// The read cache. It gets the blocks that it lacks.
+    CacheFirst,
+}
 
 /// The part of a range that a chunk has.
 struct Span {
@@ -56,32 +66,101 @@ impl Span {
 /// What [`Engine::finish`] needs to know of a planned read.
 struct Plan {
     span: Span,
+    /// The slots that are not verified yet.
     slots: Vec<Option<Slot>>,
+    /// The runs that the cache lacks.
+    missed: Vec<Piece>,
     stripe: usize,
     /// The stripe's count of changes at the lookup.
     changes: u64,
 }
 
+/// Splits runs into single blocks.
+fn blocks_of(runs: &[Piece]) -> impl Iterator<Item = Piece> {
+    runs.iter().flat_map(|(offset, run)| {
+        let places = run.clone().step_by(BLOCK).map(|at| at..at + BLOCK);
+        (*offset..).step_by(BLOCK).zip(places)
+    })
+}
+
 impl<D: Disk, I: Index> Engine<D, I> {
+    /// Reads a range that must have no corrupt block.
+    pub(super) fn read_intact(
+        &self,
+        key: ChunkKey,
+        offset: u32,
+        len: u32,
+        source: Source,
+    ) -> Result<ReadBytes, StoreError> {
+        let (found, lost) = self.read_verified(key, offset, len, source)?;
+        if lost.is_empty() {
+            return Ok(found);
+        }
+        let blocks = lost.iter().map(|lost| lost.block).collect();
+        Err(StoreError::Corrupt { key, version: found.version, blocks })
+    }
+
     /// Reads a range, with zeros for corrupt blocks, and lists those blocks.
     pub(super) fn read_verified(
         &self,
         key: ChunkKey,
         offset: u32,
         len: u32,
+        source: Source,
     ) -> Result<(ReadBytes, Vec<LostBlock>), StoreError> {
         self.check()?;
         let _shared = self.read_lock(key);
         let span = Span::of(self.header_of(key)?, offset, len);
-        let slots = slots_in(span.blocks.clone(), |number| self.group_of(key, number))?;
+        let mut slots = slots_in(span.blocks.clone(), |number| self.group_of(key, number))?;
         let mut bytes = Aligned::any(slots.len() * BLOCK);
         let mut lost = Vec::new();
-        for at in self.read_slots(&slots, &mut bytes)? {
+        let corrupt = match source {
+            Source::Disk => self.read_slots(&slots, &mut bytes)?,
+            Source::CacheFirst => {
+                let missed = self.fill_from_cache(&mut slots, &mut bytes);
+                self.read_runs(missed.clone(), &mut bytes)?;
+                self.verify_and_cache(&slots, &missed, &bytes)
+            }
+        };
+        for at in corrupt {
             bytes[at * BLOCK..(at + 1) * BLOCK].fill(0);
             let block = span.blocks.start + at as u32;
             lost.extend(slots[at].map(|slot| LostBlock { block, checksum: slot.checksum }));
         }
         Ok((span.cut_from(bytes), lost))
+    }
+
+    /// Like [`Engine::fill_from_memory`], and takes blocks from the read cache too. It clears their slots, because the
+    /// cache has verified them.
+    fn fill_from_cache(&self, slots: &mut [Option<Slot>], into: &mut [u8]) -> Vec<Piece> {
+        let mut missed: Vec<Piece> = Vec::new();
+        for (offset, here) in blocks_of(&self.fill_from_memory(slots, into)) {
+            let slot = &mut slots[here.start / BLOCK];
+            if slot.take_if(|slot| self.cache.get(*slot, &mut into[here.clone()])).is_some() {
+                add(&self.counters.cache_hits, 1);
+                continue;
+            }
+            add(&self.counters.cache_misses, 1);
+            match missed.last_mut() {
+                Some((start, run)) if run.end == here.start && *start + run.len() as u64 == offset => {
+                    run.end = here.end;
+                }
+                _ => missed.push((offset, here)),
+            }
+        }
+        missed
+    }
+
+    /// Returns the indices of the corrupt slots. If there are none, the cache gets the missed runs. The caller holds the
+    /// chunk's stripe.
+    fn verify_and_cache(&self, slots: &[Option<Slot>], missed: &[Piece], bytes: &[u8]) -> Vec<usize> {
+        let corrupt = self.corrupt_slots(slots, bytes);
+        if corrupt.is_empty() {
+            for (offset, here) in blocks_of(missed) {
+                self.cache.insert(offset / BLOCK as u64, &bytes[here]);
+            }
+        }
+        corrupt
     }
 
     /// See [`crate::ChunkStore::plan_read`].
@@ -102,20 +181,22 @@ impl<D: Disk, I: Index> Engine<D, I> {
             Lookup::InMemory => self.cached_group(key, number).ok_or(()),
             Lookup::Blocking => self.group_of(key, number).map_err(drop),
         };
-        let slots = slots_in(span.blocks.clone(), group).ok()?;
+        let mut slots = slots_in(span.blocks.clone(), group).ok()?;
         let mut buffer = Aligned::any(slots.len() * BLOCK);
-        let runs = self.fill_from_memory(&slots, &mut buffer);
-        let transfers = self.disk.locate(&runs)?;
-        add(&self.counters.read_bytes, runs.iter().map(|(_, range)| range.len() as u64).sum());
-        Some(PlannedRead { buffer, transfers, plan: Box::new(Plan { span, slots, stripe, changes }) })
+        let missed = self.fill_from_cache(&mut slots, &mut buffer);
+        let transfers = self.disk.locate(&missed)?;
+        add(&self.counters.read_bytes, missed.iter().map(|(_, range)| range.len() as u64).sum());
+        Some(PlannedRead { buffer, transfers, plan: Box::new(Plan { span, slots, missed, stripe, changes }) })
     }
 
     /// See [`crate::ChunkStore::finish_read`].
     pub(super) fn finish(&self, read: PlannedRead) -> Option<ReadBytes> {
-        let Plan { span, slots, stripe, changes } = *read.plan.downcast().ok()?;
+        let Plan { span, slots, missed, stripe, changes } = *read.plan.downcast().ok()?;
         self.check().ok()?;
+        let _shared = self.stripes[stripe].lock.try_read().ok()?;
         let is_unchanged = self.stripes[stripe].changes.load(Ordering::SeqCst) == changes;
-        (is_unchanged && corrupt_slots(&slots, &read.buffer).is_empty()).then(|| span.cut_from(read.buffer))
+        let is_intact = is_unchanged && self.verify_and_cache(&slots, &missed, &read.buffer).is_empty();
+        is_intact.then(|| span.cut_from(read.buffer))
     }
 
     /// [`crate::ChunkStore::cover`], or `None` if that would block.

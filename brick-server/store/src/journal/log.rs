@@ -205,7 +205,8 @@ impl<D: Disk> Log<D> {
         if applied + 1 < head.first {
             return Err(LogError::Damaged(format!(
                 "it begins with record {}, and the index ends with record {applied}; the records between were in the \
-                 index or, if the disk was full, in summary.0 or summary.1: restore any files that were removed",
+                 index or, if the disk was full, in summary.0 or summary.1: restore any files that were removed, \
+                 or the newer index if this one is an old copy",
                 head.first
             )));
         }

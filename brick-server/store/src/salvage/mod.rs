@@ -34,6 +34,7 @@ use crate::dir::{
     self, DATA_NAME, DirError, IDENTITY_FILE, INDEX_DIR, JOURNAL_FILES, OWNERS_NAME, SPILL_FILES,
 };
 use crate::disk::file::{FileDisk, file_name};
+use crate::index::IndexError;
 use crate::index::rocks::RocksIndex;
 use crate::journal::spill::{self, Spill};
 use crate::journal::write_buffer::WriteBuffer;
@@ -247,7 +248,8 @@ pub fn salvage(
     let mut files = Output::new(out.to_owned(), state, source, data, map);
     let log_dir = out.join(STATE_DIR).join(LOG_DIR);
     std::fs::create_dir_all(&log_dir).map_err(at(&log_dir))?;
-    let index = RocksIndex::open_read_only(&dir.join(INDEX_DIR), &log_dir)
+    let index = own_index(dir)
+        .and_then(|index| RocksIndex::open_read_only(&index, &log_dir))
         .and_then(|index| WriteBuffer::open(index, &read_spills(dir)));
     report.by_index = match index {
         Ok(index) => write_by_index(&index, &journal, &mut files, &mut report, progress)?,
@@ -309,6 +311,14 @@ fn note_removed(files: &mut Output, journal: &Journal, table: Option<&FileDisk>,
     }
     for (key, version) in had {
         files.state.gone.entry(key).or_default().insert(files.source, version);
+    }
+}
+
+/// The path of the index, unless that belongs to another brick.
+fn own_index(dir: &Path) -> Result<PathBuf, IndexError> {
+    match dir::identify(dir).and_then(|identity| dir::find_index(dir, identity.store)) {
+        Err(DirError::OtherIndex { .. }) => Err(IndexError::Failed("it belongs to another brick".to_owned())),
+        _ => Ok(dir.join(INDEX_DIR)),
     }
 }
 

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod behaviour;
+mod cache;
 mod clones;
 mod copies;
 mod crash;
@@ -48,6 +49,7 @@ const LIMITS: Limits = Limits {
     journal_data_bytes: 64 << 10,
     deferred_bytes: 128 << 10,
     write_buffer_bytes: 4 << 10,
+    read_cache_bytes: 512 << 10,
     io: Io::Auto,
 };
 
@@ -85,6 +87,7 @@ fn write(store: &TestStore, key: ChunkKey, offset: u32, data: &[u8]) -> Result<H
 fn content(store: &TestStore, key: ChunkKey) -> Result<Option<(u64, Vec<u8>)>, StoreError> {
     let Some(header) = store.chunk(key)? else { return Ok(None) };
     let read = store.read(key, 0, header.len)?;
+    assert!(store.read_cached(key, 0, header.len)? == read, "the cache has other bytes of {key}");
     assert_eq!(read.version, header.version);
     assert_eq!(read.data.len(), header.len as usize);
     Ok(Some((header.version.0, read.data.to_vec())))
@@ -97,6 +100,12 @@ type Model = BTreeMap<ChunkKey, (u64, Vec<u8>)>;
 fn step(store: &TestStore, model: &mut Model, random: &mut Random, size: u64) -> Result<(), StoreError> {
     let key = key(random.below(6));
     let old = model.get(&key).cloned();
+    // The step finds blocks of its chunk in the read cache.
+    if let Some((_, bytes)) = &old
+        && let Ok(found) = store.read_cached(key, 0, 8 * BLOCK_BYTES)
+    {
+        assert!(found.data == bytes[..bytes.len().min(8 * BLOCK)], "the cache has old bytes of {key}");
+    }
     let version = old.as_ref().map_or(0, |(v, _)| *v);
     let mut bytes = old.map_or_else(Vec::new, |(_, b)| b);
     match random.below(11) {
@@ -258,6 +267,7 @@ fn nothing_leaks(store: &TestStore) {
     );
     let blocks: u64 = store.list(None, None, 1000).unwrap().0.iter().map(|(_, h)| u64::from(h.blocks)).sum();
     assert_eq!(blocks, positions.len() as u64);
+    assert!(store.cache.positions().iter().all(|at| positions.contains(at)), "a free block is cached");
 }
 
 /// The seeds to run: the first `normally`. `BRICKYARD_CRASH_RUNS` overrides the count, and

@@ -1,0 +1,199 @@
+//! The read cache: copies of blocks that clients have read, by their position on the disk.
+//!
+//! A block never changes in place, so its copy is valid until the block is freed. A key with the checksum would not
+//! replace that invalidation, because new data at a freed position can have the same 32 bits.
+//!
+//! 1. The engine inserts only verified blocks, and only while a chunk refers to them. It removes a block that it frees or
+//!    finds corrupt (`cache_never_returns_overwritten_freed_or_corrupt_blocks`).
+//! 2. A copy that fails its checksum is a miss (`damaged_copy_is_a_miss`).
+//! 3. Blocks that are read once do not evict blocks that are read repeatedly (`one_pass_keeps_the_hot_blocks`).
+
+use std::io;
+use std::sync::Mutex;
+
+use memmap2::{Advice, MmapMut};
+use quick_cache::unsync::Cache;
+use quick_cache::{DefaultHashBuilder, Lifecycle, OptionsBuilder, UnitWeighter};
+
+use crate::checksum;
+use crate::disk::BLOCK;
+use crate::index::record::Slot;
+use crate::mutex::lock;
+
+/// The share of the cache that one pass cannot evict. New blocks wait in the rest for their second reader.
+const PROTECTED_SHARE: f64 = 0.75;
+
+/// The default size: 256 MiB, and at most 1/128 of the memory, because a host may have dozens of bricks.
+pub fn default_bytes() -> u64 {
+    (wire::memory::limit_bytes() as u64 / 128).min(256 << 20)
+}
+
+/// Collects the frames of evicted blocks.
+struct Evictions;
+
+impl Lifecycle<u64, usize> for Evictions {
+    type RequestState = Vec<usize>;
+
+    fn begin_request(&self) -> Vec<usize> {
+        Vec::new()
+    }
+
+    fn on_evict(&self, evicted: &mut Vec<usize>, _position: u64, frame: usize) {
+        evicted.push(frame);
+    }
+}
+
+/// The cache's memory. A frame is the offset of one block in it.
+struct Frames {
+    /// Huge pages make it cheap to fill. Only pages that were used take memory.
+    memory: MmapMut,
+    by_position: Cache<u64, usize, UnitWeighter, DefaultHashBuilder, Evictions>,
+    /// Never empty: `memory` has one frame more than `by_position` holds.
+    free: Vec<usize>,
+}
+
+impl Frames {
+    fn new(blocks: usize) -> io::Result<Frames> {
+        let memory = MmapMut::map_anon((blocks + 1) * BLOCK)?;
+        if let Err(error) = memory.advise(Advice::HugePage) {
+            tracing::debug!(%error, "the read cache has no huge pages");
+        }
+        let options = OptionsBuilder::new()
+            .estimated_items_capacity(blocks)
+            .weight_capacity(blocks as u64)
+            .hot_allocation(PROTECTED_SHARE)
+            .build()
+            .map_err(io::Error::other)?;
+        Ok(Frames {
+            memory,
+            by_position: Cache::with_options(options, UnitWeighter, DefaultHashBuilder::default(), Evictions),
+            free: (0..=blocks).rev().map(|number| number * BLOCK).collect(),
+        })
+    }
+}
+
+/// A bounded cache of blocks. Its lock is held for one block at a time.
+pub struct ReadCache(Option<Mutex<Frames>>);
+
+impl ReadCache {
+    /// A cache of at most `bytes`. It holds nothing if they are less than a block, or if the kernel refuses the memory.
+    pub fn new(bytes: u64) -> ReadCache {
+        let blocks = bytes as usize / BLOCK;
+        if blocks == 0 {
+            return ReadCache(None);
+        }
+        let frames = Frames::new(blocks);
+        let frames = frames.inspect_err(|error| tracing::warn!(%error, bytes, "the brick has no read cache"));
+        ReadCache(frames.ok().map(Mutex::new))
+    }
+
+    /// Copies a block to `into`, and verifies it. After a miss, `into` has undefined content.
+    pub fn get(&self, slot: Slot, into: &mut [u8]) -> bool {
+        let Some(frames) = self.0.as_ref().map(lock) else { return false };
+        let Some(&frame) = frames.by_position.get(&slot.position) else { return false };
+        into.copy_from_slice(&frames.memory[frame..][..BLOCK]);
+        drop(frames);
+        let is_intact = checksum::of(into) == slot.checksum;
+        if !is_intact {
+            self.forget(slot.position);
+        }
+        is_intact
+    }
+
+    /// Keeps a copy of a verified block. The caller must keep the block from being freed meanwhile.
+    pub fn insert(&self, position: u64, block: &[u8]) {
+        let Some(mut frames) = self.0.as_ref().map(lock) else { return };
+        let Some(frame) = frames.free.pop() else { return };
+        frames.memory[frame..][..BLOCK].copy_from_slice(block);
+        let evicted = frames.by_position.insert_with_lifecycle(position, frame);
+        frames.free.extend(evicted);
+    }
+
+    /// Removes a block.
+    pub fn forget(&self, position: u64) {
+        let Some(mut frames) = self.0.as_ref().map(lock) else { return };
+        if let Some((_, frame)) = frames.by_position.remove(&position) {
+            frames.free.push(frame);
+        }
+    }
+
+    /// The positions of the cached blocks.
+    #[cfg(test)]
+    pub fn positions(&self) -> Vec<u64> {
+        let all = |frames: &Mutex<Frames>| Vec::from_iter(lock(frames).by_position.iter().map(|(at, _)| *at));
+        self.0.as_ref().map(all).unwrap_or_default()
+    }
+
+    /// The size of the cached blocks.
+    pub fn bytes(&self) -> u64 {
+        self.0.as_ref().map_or(0, |frames| (lock(frames).by_position.len() * BLOCK) as u64)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use wire::fuzz::Random;
+
+    use super::*;
+
+    const BLOCKS: u64 = 100;
+
+    fn block(position: u64) -> Vec<u8> {
+        position.to_le_bytes().repeat(BLOCK / 8)
+    }
+
+    /// Reads as the engine does. Returns whether it was a hit.
+    fn read(cache: &ReadCache, position: u64) -> bool {
+        let bytes = block(position);
+        let is_hit = cache.get(Slot { position, checksum: checksum::of(&bytes) }, &mut [0; BLOCK]);
+        if !is_hit {
+            cache.insert(position, &bytes);
+        }
+        is_hit
+    }
+
+    /// The hot blocks arrive when an earlier pass has filled the cache.
+    #[test]
+    fn one_pass_keeps_the_hot_blocks() {
+        let cache = ReadCache::new(BLOCKS * BLOCK as u64);
+        let hits = |positions: std::ops::Range<u64>| positions.filter(|at| read(&cache, *at)).count();
+        assert_eq!(hits(1000..2000), 0);
+        for _ in 0..3 {
+            hits(0..60);
+        }
+        assert_eq!(hits(2000..5000), 0);
+        assert_eq!(hits(0..60), 60);
+        assert_eq!(cache.bytes(), BLOCKS * BLOCK as u64);
+    }
+
+    #[test]
+    fn every_frame_is_free_or_holds_one_block() {
+        let mut random = Random(1);
+        for blocks in [1, 2, 3, BLOCKS] {
+            let cache = ReadCache::new(blocks * BLOCK as u64);
+            for _ in 0..3000 {
+                let position = random.below(3 * blocks);
+                match random.below(8) {
+                    0 => cache.forget(position),
+                    1 => cache.insert(position, &block(position)),
+                    _ => _ = read(&cache, position),
+                }
+                let frames = lock(cache.0.as_ref().unwrap());
+                let mut all = frames.free.clone();
+                all.extend(frames.by_position.iter().map(|(_, frame)| *frame));
+                all.sort_unstable();
+                assert!(all.into_iter().eq((0..=blocks as usize).map(|number| number * BLOCK)));
+            }
+        }
+    }
+
+    #[test]
+    fn damaged_copy_is_a_miss() {
+        let cache = ReadCache::new(BLOCKS * BLOCK as u64);
+        assert!(!read(&cache, 7));
+        lock(cache.0.as_ref().unwrap()).memory[100] ^= 1;
+        assert!(!read(&cache, 7));
+        assert!(read(&cache, 7));
+    }
+}
