@@ -144,6 +144,9 @@ impl Storage {
                 config.remote_reader = Some(remote_reader.clone());
                 configs.push(config);
             }
+            // Its bricks together get the read cache of one.
+            let bricks = configs.len() as u64;
+            configs.iter_mut().for_each(|config| config.limits.read_cache_bytes /= bricks);
             let first_brick = configs.first().cloned();
             starting.start_bricks(configs, &brick_net).await?;
             add_bricks(&admin, &namespaces[0], &starting.bricks, &data_dir).await?;

@@ -21,6 +21,7 @@ mod hosts_alerts;
 mod hosts_appends;
 mod hosts_backup;
 mod hosts_bootstrap;
+mod hosts_brick_cache;
 mod hosts_cases;
 mod hosts_chaos;
 mod hosts_classes;
