@@ -157,22 +157,39 @@ impl<'a> Txn<'a> {
     pub fn step<T>(&mut self, work: impl FnOnce(&mut Self) -> TxnResult<T>) -> TxnResult<Result<T, Status>> {
         let done = self.undo.len();
         let (counters, journal, trashes) = (self.counters.clone(), self.journal, self.trashes.clone());
-        let (map, map_changed, estates) = (self.map.clone(), self.map_changed, self.delegations.clone());
+        let map = self.map.clone();
+        let map_changed = self.map_changed;
         let classes = self.classes.clone();
         let result = work(self);
         self.reserved_ino = None;
         match result {
             Ok(result) => Ok(Ok(result)),
             Err(TxnError::Status(status)) => {
-                self.undo_from(done);
+                self.undo_step(done)?;
                 // The effects are only hints, so they need not be undone.
                 (self.counters, self.journal, self.trashes) = (counters, journal, trashes);
-                (self.map, self.map_changed, self.delegations) = (map, map_changed, estates);
+                self.map = map;
+                self.map_changed = map_changed;
                 self.classes = classes;
                 Ok(Err(status))
             }
             Err(fail) => Err(fail),
         }
+    }
+
+    /// Undoes the writes of a step from position `first` of the undo log on, and its changes of the delegations. A
+    /// savepoint would copy all delegations for each directory that a flush removes.
+    fn undo_step(&mut self, first: usize) -> TxnResult<()> {
+        let written = self.undo[first..].iter().filter(|(key, _)| key.starts_with(keys::DELEGATIONS));
+        let dirs: Vec<Ino> = written.filter_map(|(key, _)| keys::first(key).map(Ino)).collect();
+        self.undo_from(first);
+        for dir in dirs {
+            match self.load(&keys::delegation(dir))? {
+                Some(holder) => Arc::make_mut(&mut self.delegations).insert(dir, holder),
+                None => Arc::make_mut(&mut self.delegations).remove(&dir),
+            };
+        }
+        Ok(())
     }
 
     /// Commits the current command to the batch. `session` is the session that sent it.

@@ -35,6 +35,7 @@ use crate::command::{Answer, Applied, Command, LogIndex, Op};
 use crate::error::Error;
 use crate::machine::dispatch::run;
 use crate::machine::replies::ReplyWindow;
+use crate::store::cached::Cached;
 use crate::store::maps::{decode_map, encode_map};
 use crate::store::records::{Classes, Counters, DelegationHolders, Trashes, decode, encode};
 use crate::store::{Pair, Read, Write, keys};
@@ -148,7 +149,8 @@ impl<S: Write> Machine<S> {
         let store = self.store.clone();
         let (map, settings) =
             (self.map.clone(), (self.trashes.clone(), self.classes.clone(), self.delegations.clone()));
-        let mut txn = Txn::new(&*store, self.counters.clone(), self.journal, map, settings);
+        let base = Cached::new(&*store);
+        let mut txn = Txn::new(&base, self.counters.clone(), self.journal, map, settings);
         let mut answers = Vec::with_capacity(entries.len());
         for (index, command) in entries {
             self.applied = *index;

@@ -10,8 +10,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{
-    BlockBasedIndexType, BlockBasedOptions, Cache, DB, Direction, IteratorMode, Options, ReadOptions,
-    WriteBatch, WriteOptions,
+    BlockBasedIndexType, BlockBasedOptions, Cache, DB, Options, ReadOptions, WriteBatch, WriteOptions,
 };
 use wire::high_water::HighWaterMark;
 use wire::publish::publish;
@@ -339,13 +338,15 @@ fn walk(
     visit: &mut Visit<'_>,
 ) -> Result<(), Error> {
     options.set_iterate_upper_bound(to.to_vec());
-    for pair in db.iterator_opt(IteratorMode::From(from, Direction::Forward), options) {
-        let (key, value) = pair?;
-        if visit(&key, &value)?.is_break() {
+    let mut records = db.raw_iterator_opt(options);
+    records.seek(from);
+    while let Some((key, value)) = records.item() {
+        if visit(key, value)?.is_break() {
             break;
         }
+        records.next();
     }
-    Ok(())
+    Ok(records.status()?)
 }
 
 impl Read for Db {

@@ -76,6 +76,7 @@
 //! format. [`records`], [`layers`], [`jobs`] and [`volumes`] define the values, and their golden tests pin the bytes. `T` and `F`
 //! are keyed by a data number, which is the inode number of a file without layers.
 
+pub mod cached;
 pub mod db;
 pub mod hold;
 pub mod identity;

@@ -69,10 +69,16 @@ fn max_unflushed_inodes(delegations: &DelegationHolders, session: SessionId) -> 
 
 /// Delegates a directory to a session, and returns whether it did. A directory is not delegated if the namespace may
 /// add entries to it, as for a trash, or if a quota is nearly used up. Nor is the root of a volume, so no delegation
-/// spans an edge.
-fn delegate(txn: &mut Txn<'_>, session: SessionId, (dir, inode): (Ino, &Inode), uid: u32) -> TxnResult<bool> {
+/// spans an edge. `unflushed` is the result of [`max_unflushed_inodes`].
+fn delegate(
+    txn: &mut Txn<'_>,
+    session: SessionId,
+    dir: Ino,
+    inode: &Inode,
+    uid: u32,
+    unflushed: u64,
+) -> TxnResult<bool> {
     let holder = txn.delegations.get(&dir).copied();
-    let unflushed = max_unflushed_inodes(&txn.delegations, session);
     let is_denied = holder.is_some_and(|holder| holder != session)
         || (holder.is_none() && txn.delegations.len() >= MAX_DELEGATIONS)
         || inode.size > MAX_DELEGATED_ENTRIES
@@ -92,7 +98,8 @@ fn delegate(txn: &mut Txn<'_>, session: SessionId, (dir, inode): (Ino, &Inode), 
 /// sessions before it replies.
 pub fn grant(txn: &mut Txn<'_>, session: SessionId, dir: Ino, uid: u32, reserve: u32) -> TxnResult<FsReply> {
     let inode = txn.live_dir(dir)?;
-    if !delegate(txn, session, (dir, &inode), uid)? {
+    let unflushed = max_unflushed_inodes(&txn.delegations, session);
+    if !delegate(txn, session, dir, &inode, uid, unflushed)? {
         return Ok(FsReply::Attr(inode.attr(dir)));
     }
     if txn.map.version() < DIRECTORY_BATCHES {
@@ -112,13 +119,14 @@ pub fn grant_many(txn: &mut Txn<'_>, session: SessionId, wanted: &[Ino]) -> TxnR
     if wanted.len() > MAX_DIRECTORY_BATCH {
         return Err(Status::Malformed.into());
     }
+    let unflushed = max_unflushed_inodes(&txn.delegations, session);
     let mut dirs = Vec::new();
     for &dir in wanted {
         if let Some(inode) = txn.load::<Inode>(&keys::inode(dir))?
             && inode.kind == FileKind::Directory
             && inode.nlink > 0
             && !dirs.contains(&dir)
-            && delegate(txn, session, (dir, &inode), 0)?
+            && delegate(txn, session, dir, &inode, 0, unflushed)?
         {
             dirs.push(dir);
         }
