@@ -865,6 +865,73 @@ async fn reader_of_a_delegated_directory_sees_all_changes() {
     cluster.assert_consistent().await;
 }
 
+/// Invariant 2 of `coherence::requests::delegations`. The last round checks it after a restart.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn request_for_a_file_recalls_the_delegation_of_its_directory() {
+    let mut cluster = Cluster::new(0, |_| {}).await;
+    let [holder, reader] = cluster.clients().await;
+    for (round, text) in ["a", "b", "c"].into_iter().enumerate() {
+        let dir = holder.mkdir(ROOT, &format!("dir-{text}")).await;
+        let mknod = FsRequest::Mknod {
+            parent: ROOT,
+            name: name(text),
+            new: new(0o644),
+            kind: FileKind::File,
+            rdev: 0,
+        };
+        let ino = holder.attr(mknod).await.unwrap().ino;
+        let link = FsRequest::Link { ino, parent: dir, name: name("link"), checked: None.into() };
+        holder.fs(link).await.unwrap();
+        if round == 1 {
+            holder.leased(FsRequest::TakeDelegations(wire::version::Added(vec![dir]))).await;
+        } else {
+            holder.fs(take(dir, 0)).await.unwrap();
+        }
+        if round == 2 {
+            cluster.restart().await;
+        }
+        let waiting = reader.spawn(match round {
+            0 => FsRequest::Lookup { parent: ROOT, name: name(text) },
+            _ => FsRequest::GetAttr { ino },
+        });
+        assert_eq!(recalled_delegations(&holder).await, [dir], "round {round}");
+        let unlink = DelegatedOp::Unlink { parent: dir, name: name("link"), ino };
+        holder.fs(legacy_flush(holder.session, &[unlink])).await.unwrap();
+        holder.fs(FsRequest::ReleaseDelegation { dir }).await.unwrap();
+        assert_eq!(waiting.await.unwrap().unwrap().attr().unwrap().nlink, 1, "round {round}");
+    }
+    cluster.assert_consistent().await;
+}
+
+/// Invariant 3 of `coherence::requests::delegations`.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn delegation_leaves_out_the_files_in_use() {
+    let cluster = Cluster::new(0, |_| {}).await;
+    let [holder, other] = cluster.clients().await;
+    let dir = holder.mkdir(ROOT, "dir").await;
+    let create = async |client: &Client, text: &str, access: Access| {
+        let ino = client.create(text, access).await;
+        let link = FsRequest::Link { ino, parent: dir, name: name(text), checked: None.into() };
+        client.fs(link).await.unwrap();
+        ino
+    };
+    let read = create(&other, "read", Access::Read).await;
+    let written = create(&other, "written", Access::Write).await;
+    let leased = create(&holder, "leased", Access::Read).await;
+    other.leased(FsRequest::GetAttr { ino: leased }).await.1.unwrap();
+    let Ok(FsReply::Delegation { in_use, .. }) = holder.fs(take(dir, 0)).await else {
+        panic!("the directory was not delegated")
+    };
+    assert_eq!(*in_use, [read, written]);
+    assert_eq!(other.recalled_inodes().await, [leased]);
+    assert_eq!(other.attr(FsRequest::GetAttr { ino: read }).await.unwrap().nlink, 2);
+    let lister = cluster.client(9).await;
+    let list = List { dir: ROOT, start: PageStart::Near(name("leased")), max: 9, with_attrs: true };
+    let (FsReply::Page(page), _) = lister.leased(FsRequest::List(list)).await else { panic!("no page") };
+    let has_attr = |ino| page.entries.iter().any(|entry| entry.ino == ino && entry.attr.is_some());
+    assert!(has_attr(read) && !has_attr(leased), "{page:?}");
+}
+
 /// An unresponsive client loses its delegations and keeps its session.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn request_revokes_an_unresponsive_delegation() {

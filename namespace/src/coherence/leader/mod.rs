@@ -160,12 +160,23 @@ impl State {
         *lock(&self.sessions) = sessions;
         *lock(&self.write_leases) = WriteLeases::new(first_number);
         lock(&self.read_leases).begin_term(map.reign, map.version());
-        lock(&self.delegations).set_holders(Arc::new(replicated::delegations::read(&*ctx.db)?));
+        *lock(&self.delegations) = inherited_delegations(&*ctx.db)?;
         *lock(&self.opens) = Opens::default();
         let has_inherited = map.version() >= ACCESS_GRANTS && has_restricted_credential(&*ctx.db)?;
         *lock(&self.access_grants) = AccessGrants::new(has_inherited, Instant::now());
         Ok(())
     }
+}
+
+/// The delegations of earlier leader terms. Each covers all its files, because only the old leader knew the exceptions.
+fn inherited_delegations(state: &dyn Read) -> Result<DelegationTable, Error> {
+    let holders = replicated::delegations::read(state)?;
+    let mut table = DelegationTable::default();
+    for &dir in holders.keys() {
+        table.cover(dir, &replicated::delegations::files_in(state, dir)?);
+    }
+    table.set_holders(Arc::new(holders));
+    Ok(table)
 }
 
 /// Whether the register has a credential that can get write grants. An unreadable record counts as one.

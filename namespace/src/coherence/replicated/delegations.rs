@@ -17,6 +17,7 @@
 //! Inodes that the holder creates need no record of their own, because no other client can have looked them up.
 
 use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -33,7 +34,7 @@ use crate::coherence::replicated::dedup::NumberedFlush;
 use crate::coherence::replicated::write_leases;
 use crate::command::Op;
 use crate::error::Error;
-use crate::store::records::{BackLink, DelegationHolders, Inode, decode};
+use crate::store::records::{BackLink, DelegationHolders, Entry, Inode, decode};
 use crate::store::{Read, keys};
 use crate::tree::replicated::dirs::{self, forget_delegation};
 use crate::tree::replicated::inline_data::{self, InlineWrite};
@@ -59,6 +60,25 @@ pub fn read(state: &(impl Read + ?Sized)) -> Result<DelegationHolders, Error> {
         delegations.insert(dir, decode(&key, &holder)?);
     }
     Ok(delegations)
+}
+
+/// The inodes in a directory, except its subdirectories.
+///
+/// # Errors
+/// The disk fails.
+pub fn files_in(state: &dyn Read, dir: Ino) -> Result<Vec<Ino>, Error> {
+    let prefix = keys::names(dir);
+    let mut files = Vec::new();
+    state.scan(&prefix, &keys::after(&prefix), &mut |key, value| {
+        // An invalid entry must not prevent a leader term. `check` reports it.
+        if let Ok(entry) = decode::<Entry>(key, value)
+            && entry.kind != FileKind::Directory
+        {
+            files.push(entry.ino);
+        }
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(files)
 }
 
 /// The most inodes that the holders of delegations, including this session, can create without a flush.
@@ -111,6 +131,7 @@ pub fn grant(txn: &mut Txn<'_>, session: SessionId, dir: Ino, uid: u32, reserve:
         at: txn.at,
         reserved: inode_numbers::reserve(txn, session, reserve.min(MAX_RESERVED_INODES))?,
         only_uid: usage::has_user_quotas(txn)?.then_some(uid),
+        in_use: Default::default(),
     })
 }
 

@@ -183,7 +183,11 @@ impl Coherence {
         // A delegation that is granted after this recalls the leases.
         let delegations = lock(&self.leader.delegations);
         let (mut leases, now) = (lock(&self.leader.read_leases), Instant::now());
-        let is_quiet = |ino| !delegations.is_delegated(ino) && leases.can_lease(requester.0, ino, read, now);
+        let is_quiet = |ino| {
+            !delegations.is_delegated(ino)
+                && delegations.none_held_by_others(requester.0, &[ino])
+                && leases.can_lease(requester.0, ino, read, now)
+        };
         let dir = is_quiet(page.dir.ino).then(|| page.dir.clone());
         states.iter_mut().for_each(|state| _ = state.take_if(|(attr, _)| !is_quiet(attr.ino)));
         let attrs = dir.iter().chain(states.iter().flatten().map(|(attr, _)| attr));

@@ -141,7 +141,7 @@ impl Coherence {
             }
             _ => (self.fs(header, request).await, None),
         };
-        // The inode that a lookup finds may be a delegated directory too.
+        // The inode that a lookup finds may be a delegated directory too, or have another link in one.
         if let (Some(lookup), Ok(FsReply::Attr(attr))) = (lookup, &reply) {
             match self.recall_delegations(header.session, &[attr.ino]).await {
                 Ok(false) => {}
@@ -153,8 +153,11 @@ impl Coherence {
         if is_query && let Err(status) = self.still_leads().await {
             return (Err(status), Bytes::new());
         }
-        if let (Ok(FsReply::Delegation { attr, .. }), Some(session)) = (&reply, header.session) {
-            lock(&self.leader.read_leases).recall_for_delegation(attr.ino, session, Instant::now());
+        if let (Ok(reply), Some(session)) = (&mut reply, header.session) {
+            match self.begin_delegations(session, reply).await {
+                Ok(covered) => shown.inodes.extend(covered),
+                Err(status) => return (Err(status), Bytes::new()),
+            }
         }
         shown.add(&reply, grant.as_ref());
         self.until_recalled(header.session, &shown).await;

@@ -166,10 +166,6 @@ impl Tree {
                 let top = &self.tops[self.makers[version - 1]];
                 let size = FILE_SIZES[version % FILE_SIZES.len()] + version;
                 with_lookups(|| apply(top, change, size)).with_context(|| format!("{change:?}"))?;
-                // Other hosts' descriptors show a removal under a delegation only after its flush.
-                if matches!(change, Change::Unlink(_) | Change::Rmdir(_) | Change::Rename(..)) {
-                    fs::File::open(top)?.sync_all()?;
-                }
                 returned.store(version, SeqCst);
                 Ok(())
             });

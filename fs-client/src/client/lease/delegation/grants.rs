@@ -40,6 +40,7 @@ struct Granted {
     /// An empty directory needs none.
     listing: Option<Box<Listing>>,
     only_for: Option<u32>,
+    in_use: Vec<Ino>,
 }
 
 impl Namespace {
@@ -81,7 +82,7 @@ impl Namespace {
                     let (page, mut listing) = (page?, None);
                     Listing::extend(&mut listing, &page);
                     let listing = Some(self.complete_listing(&page.dir, listing, Purpose::Removal).await?);
-                    Some(Granted { attr: page.dir, listing, only_for })
+                    Some(Granted { attr: page.dir, listing, only_for, in_use: Vec::new() })
                 };
                 self.end_taking(session, dir, timeout_at(until, granted).await.ok().flatten());
             }
@@ -112,13 +113,13 @@ impl Namespace {
         let is_spoiled = state.spoiled.remove(&dir);
         let is_ours = !is_spoiled && state.session == session && !state.giving.contains_key(&dir);
         match granted {
-            Some(Granted { attr, listing, only_for }) if is_ours => {
+            Some(Granted { attr, listing, only_for, in_use }) if is_ours => {
                 let entries = listing.iter().flat_map(|listing| &listing.listed.entries);
                 state.trees.add_root(
                     attr,
                     entries.map(|e| (e.name.clone(), Child { ino: e.ino, kind: e.kind })).collect(),
                 );
-                state.roots.insert(dir, Root::new(only_for, listing));
+                state.roots.insert(dir, Root { in_use, ..Root::new(only_for, listing) });
                 self.delegations.has_any.store(true, Ordering::Relaxed);
                 // The delegation replaces the read lease.
                 self.drop_lease(&mut state, dir);
@@ -162,7 +163,7 @@ impl Namespace {
             Purpose::Changes(uid) => FsRequest::TakeDelegation { dir, uid, reserve: numbers },
             Purpose::Removal => FsRequest::TakeDelegation { dir, uid: 0, reserve: 0 },
         };
-        let Ok(FsReply::Delegation { attr, reserved: numbers, only_uid: only_for, .. }) =
+        let Ok(FsReply::Delegation { attr, reserved: numbers, only_uid: only_for, in_use, .. }) =
             self.ask_fs(request, self.rpc.deadline()).await
         else {
             return None;
@@ -170,7 +171,7 @@ impl Namespace {
         locked(&self.delegations.state).add_numbers(numbers, reign, self.rpc.map().reign);
         let listing =
             if attr.size == 0 { None } else { Some(self.complete_listing(&attr, cached, purpose).await?) };
-        Some(Granted { attr, listing, only_for })
+        Some(Granted { attr, listing, only_for, in_use: in_use.0 })
     }
 
     /// All entries of a directory that has just been delegated.

@@ -56,11 +56,13 @@ pub(super) struct Root {
     /// Its entries at the grant.
     pub(super) listing: Option<Box<Listing>>,
     pub(super) subdirs: Subdirs,
+    /// The files that other clients used at the grant. Only the namespace may unlink, rename or replace them.
+    pub(super) in_use: Vec<Ino>,
 }
 
 impl Root {
     pub(super) fn new(only_for: Option<u32>, listing: Option<Box<Listing>>) -> Self {
-        Self { used: Instant::now(), only_for, listing, subdirs: Subdirs::default() }
+        Self { used: Instant::now(), only_for, listing, subdirs: Subdirs::default(), in_use: Vec::new() }
     }
 }
 

@@ -236,6 +236,9 @@ impl Namespace {
             if checked.is_some_and(|checked| state.needs_recheck((parent, name), checked.source)) {
                 return None;
             }
+            if state.is_in_use(parent, name) {
+                return None;
+            }
             match state.trees.unlink(parent, name, when)? {
                 Ok(ino) => {
                     state.step(when, DelegatedOp::Unlink { parent, name: name.clone(), ino });
@@ -286,6 +289,9 @@ impl Namespace {
                 && (state.needs_recheck((parent, name), checked.source)
                     || state.needs_recheck((new_parent, new_name), checked.target))
             {
+                return None;
+            }
+            if state.is_in_use(parent, name) || state.is_in_use(new_parent, new_name) {
                 return None;
             }
             let replaced = state.trees.look_up(new_parent, new_name)?;
@@ -446,6 +452,12 @@ impl State {
         let present = self.trees.look_up(parent, name).flatten();
         present.is_some_and(|child| seen != SeenEntry::Inode(child.ino))
             && self.trees.attr(parent).is_none_or(|dir| dir.mode & STICKY != 0)
+    }
+
+    /// Whether an entry names a file whose link count another client can read without a recall of the delegation.
+    fn is_in_use(&self, parent: Ino, name: &Name) -> bool {
+        let child = self.trees.look_up(parent, name).flatten();
+        self.roots.get(&parent).zip(child).is_some_and(|(root, child)| root.in_use.contains(&child.ino))
     }
 
     /// The changes of the last queued step together with `newer` ones, if one step can make both.

@@ -168,10 +168,15 @@ impl ReadLeases {
     /// Recalls the leases of other sessions on a directory that has just been delegated to this one.
     pub fn recall_for_delegation(&mut self, dir: Ino, session: SessionId, now: Instant) {
         self.changes.begin(dir);
-        let mut others = self.holders_of(dir);
-        others.retain(|other| *other != session);
-        self.recall(dir, &others, None, now);
+        self.recall_from_others(dir, session, now);
         self.changes.end(dir);
+    }
+
+    /// Recalls the leases of other sessions on an inode. The caller must prevent new ones.
+    pub fn recall_from_others(&mut self, ino: Ino, session: SessionId, now: Instant) {
+        let mut others = self.holders_of(ino);
+        others.retain(|other| *other != session);
+        self.recall(ino, &others, None, now);
     }
 
     /// Whether a lease on the inode was recalled, or had just lapsed, at a change within the last second.
