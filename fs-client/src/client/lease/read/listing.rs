@@ -21,9 +21,10 @@ use crate::client::rpc::{SnapshotDir, is_virtual};
 use crate::error::Error;
 use crate::locked;
 
-/// The entries of the first page of a listing, which come with their attributes.
+/// The entries of a first page that comes with their attributes. Attributes cost the leader ten times as much as names,
+/// so a directory that is known to be larger gets none.
 const FIRST_PAGE: u32 = 256;
-/// The entries of a later page. They get attributes only if a program looks them up.
+/// The entries of any other page. They get attributes only if a program looks them up.
 const LATER_PAGE: u32 = 1024;
 /// A page without attributes adds no names to the cache if its directory has more entries. Most programs that list so
 /// many look none up, and a lookup fetches the names with their attributes.
@@ -171,7 +172,8 @@ impl Namespace {
         if is_walk && let Some(listed) = self.list_with_next_dirs(dir).await {
             return Ok(listed);
         }
-        let with_attrs = after == DirCookie(0) && self.caches_entries_of(dir);
+        let is_small = || self.last_size(dir).is_none_or(|size| size <= u64::from(FIRST_PAGE));
+        let with_attrs = after == DirCookie(0) && self.caches_entries_of(dir) && is_small();
         let max = if with_attrs { FIRST_PAGE } else { LATER_PAGE };
         let page = self.fetch_page(List { dir, start: PageStart::After(after), max, with_attrs }).await?;
         locked(&self.leases.walks).add(subdirs(&page));
