@@ -1,20 +1,16 @@
-//! Lets a program that was built with GCC 12 run with the libstdc++ of GCC 11, which Rocky Linux 9 has.
+//! Lets a program with Debian 12's static libstdc++ run with glibc 2.34, which Rocky Linux 9 has.
 //!
-//! GCC 12 gave `std::condition_variable::wait` the symbol version `GLIBCXX_3.4.30`. RocksDB needs no other symbol of that
-//! version, so the program defines this one itself. `dist/check-symbols` finds any further one.
+//! `std::random_device` calls `arc4random`, which is new in glibc 2.36. So the program defines that function itself.
+//! `dist/check-symbols` finds any further one.
 
-use nix::libc::{pthread_cond_t, pthread_cond_wait, pthread_mutex_t};
-
-/// The start of `std::unique_lock<std::mutex>`. A `std::mutex` holds only a `pthread_mutex_t`.
-#[repr(C)]
-struct UniqueLock {
-    mutex: *mut pthread_mutex_t,
-}
-
-/// `std::condition_variable::wait(std::unique_lock<std::mutex>&)`. The object holds only a `pthread_cond_t`.
-#[unsafe(export_name = "_ZNSt18condition_variable4waitERSt11unique_lockISt5mutexE")]
-unsafe extern "C" fn wait(condition: *mut pthread_cond_t, lock: *const UniqueLock) {
-    // SAFETY: C++ passes live objects and a locked mutex. Their layouts are part of libstdc++'s ABI, because its headers
-    // inline the same access for `wait_until`. With a locked, plain mutex the call cannot fail.
-    unsafe { pthread_cond_wait(condition, (*lock).mutex) };
+#[unsafe(no_mangle)]
+extern "C" fn arc4random() -> u32 {
+    let mut bytes = [0u8; 4];
+    // SAFETY: the pointer and the length are those of `bytes`.
+    if unsafe { nix::libc::getentropy(bytes.as_mut_ptr().cast(), bytes.len()) } != 0 {
+        // The function has no way to report an error.
+        eprintln!("brickyard: the kernel gives no random bytes: {}", std::io::Error::last_os_error());
+        std::process::abort();
+    }
+    u32::from_ne_bytes(bytes)
 }

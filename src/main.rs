@@ -3,10 +3,14 @@
 //! - [`roles`]: the servers and mounts of a cluster, each in its own process
 //! - [`up`]: all of them on one machine
 //! - `processor`: the check for x86-64-v2, before `main`
-//! - `libstdcxx`: the one C++ function that an older libstdc++ lacks
+//! - `early_start`: runs a job command before the constructors of the servers' libraries
+//! - `libstdcxx`: the one function that libstdc++ needs and an older glibc lacks
 //!
 //! The crate `cli` has the arguments and all other commands. Optimised code is slow to compile, so little belongs here.
 
+#[cfg(all(target_env = "gnu", not(test)))]
+#[allow(unsafe_code)]
+mod early_start;
 #[allow(unsafe_code)]
 mod libstdcxx;
 #[cfg(all(target_arch = "x86_64", target_feature = "sse4.2"))]

@@ -46,7 +46,7 @@ mod wait;
 mod warnings;
 mod xml;
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::io::{BufWriter, StdoutLock, Write};
 use std::process::ExitCode;
 
@@ -80,7 +80,7 @@ pub const COMMANDS: [(&str, Main); 15] = [
 ];
 
 /// The command that a program name or a subcommand means, if it means one.
-pub fn called(name: &OsString) -> Option<Main> {
+pub fn called(name: &(impl AsRef<OsStr> + ?Sized)) -> Option<Main> {
     let name = std::path::Path::new(name).file_name()?;
     COMMANDS.iter().chain(SLURM_COMMANDS).find(|(known, _)| name == *known).map(|(_, main)| *main)
 }

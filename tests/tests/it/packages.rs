@@ -8,8 +8,8 @@ use brickyard_tests::cluster::{Workshop, binary};
 use brickyard_tests::run::{self, Run};
 
 /// What Debian 12 and 13 and Ubuntu 22.04 and 24.04 all have under these names, with a version that all of them reach.
-const DEBIAN_PACKAGES: [(&str, &str); 5] =
-    [("e2fsprogs", "1.46"), ("libc6", "2.34"), ("libgcc-s1", "11"), ("libstdc++6", "11"), ("mount", "2.37")];
+const DEBIAN_PACKAGES: [(&str, &str); 4] =
+    [("e2fsprogs", "1.46"), ("libc6", "2.34"), ("libgcc-s1", "11"), ("mount", "2.37")];
 
 fn dist(script: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../dist").join(script)
@@ -95,7 +95,11 @@ fn a_program_that_needs_more_is_not_packaged() -> Result<()> {
     std::fs::copy(binary()?.with_file_name("libdrmaa.so"), dir.join("libdrmaa.so"))?;
     for (symbol, library, expected) in [
         ("arc4random", "c", "needs GLIBC_2.36 for arc4random"),
-        ("_ZNSt18condition_variable4waitERSt11unique_lockISt5mutexE", "stdc++", "needs GLIBCXX_3.4.30 for"),
+        (
+            "_ZNSt18condition_variable4waitERSt11unique_lockISt5mutexE",
+            "stdc++",
+            "needs the library libstdc++",
+        ),
         ("ns_initparse", "resolv", "needs the library libresolv.so.2"),
     ] {
         let source = format!("void {symbol}(void); int main(void) {{ {symbol}(); }}");
