@@ -12,6 +12,7 @@
 //! master/processes/        HOST.PID and HOST.PID.vPROTOCOL: locked by each master process, active or standby
 //! master/failover.accepted the last valid failover.toml
 //! master/settings.accepted the last valid version of the other settings
+//! master/settings.current  a short copy of those files for the commands, valid while the files are unchanged
 //! master/require-proofs    requests need a proof of their sender: see `files::drop_box`
 //! master/step-down         the term that is asked to end
 //! hosts/HOST/lock          0600: the guarded lock of the host's agent

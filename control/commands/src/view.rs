@@ -17,7 +17,7 @@ use crate::{Failure, warn};
 
 /// The settings in force, with a warning if the files have a mistake. A file that only this user may not read has none.
 pub(crate) fn settings(layout: &Layout) -> Result<Settings, Failure> {
-    let in_force = InForce::load(layout)?;
+    let in_force = InForce::for_command(layout)?;
     if let Some(mistake) = in_force.mistake.filter(|mistake| !mistake.is_denied()) {
         warn(&format!("the previous settings stay in force: {mistake}"));
     }

@@ -73,6 +73,11 @@ pub fn to_toml(value: &impl serde::Serialize) -> Result<String> {
         .map_err(|error| Error::Config(format!("a value cannot be written as TOML: {error}")))
 }
 
+/// The text of the TOML file at `path` with the same values, and without comments.
+pub fn without_comments(text: &str, path: &Path) -> Result<String> {
+    to_toml(&parse::<toml::Table>(text, path)?)
+}
+
 /// For `deserialize_with`: a value as text, with or without quotes in the file. It serves dates and numbers with a unit.
 ///
 /// # Errors

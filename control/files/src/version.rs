@@ -36,13 +36,15 @@ pub const ATTRIBUTE: &str = "user.brickyard.cluster_version";
 /// # Errors
 /// The directory cannot be read.
 pub fn of_cluster(dir: &Path) -> Result<u16> {
-    let (file, mut value) = (File::open(dir).at("open", dir)?, [0; 16]);
-    match rustix::fs::fgetxattr(&file, ATTRIBUTE, &mut value[..]) {
+    let mut value = [0; 16];
+    match rustix::fs::getxattr(dir, ATTRIBUTE, &mut value[..]) {
         Ok(length) => String::from_utf8_lossy(&value[..length]).parse().map_err(|_| Error::Format {
             path: shown(dir),
             reason: format!("its {ATTRIBUTE} isn't a number"),
         }),
-        Err(Errno::NODATA) if is_on_fuse(&file).at("examine", dir)? => Ok(UNSTATED),
+        Err(Errno::NODATA) if is_on_fuse(&File::open(dir).at("open", dir)?).at("examine", dir)? => {
+            Ok(UNSTATED)
+        }
         Err(Errno::NODATA | Errno::NOTSUP) => Ok(PROGRAM),
         Err(error) => Err(error).at("read the cluster version of", dir),
     }

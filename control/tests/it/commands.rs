@@ -1,5 +1,9 @@
 //! `qconf`, `qalter`, `qresub`, `qhost`, and the forms of `qstat` and `qacct`.
 
+use std::mem::MaybeUninit;
+
+use rustix::fs::inotify;
+
 use crate::cluster::{Cluster, NOBODY, eventually, is_root};
 
 pub const TESTS: &[(&str, fn())] = &[
@@ -9,6 +13,7 @@ pub const TESTS: &[(&str, fn())] = &[
     ("commands::a_host_is_named_with_or_without_its_domain", a_host_is_named_with_or_without_its_domain),
     ("commands::pitfalls_in_options_are_named", pitfalls_in_options_are_named),
     ("commands::a_mistake_in_the_settings_stops_no_job", a_mistake_in_the_settings_stops_no_job),
+    ("commands::a_command_opens_only_changed_settings", a_command_opens_only_changed_settings),
     ("commands::altered_and_copied_jobs_run_as_changed", altered_and_copied_jobs_run_as_changed),
     ("commands::listings_show_queues_hosts_and_requests", listings_show_queues_hosts_and_requests),
     ("commands::a_job_is_in_qacct_as_soon_as_it_leaves_qstat", a_job_is_in_qacct_as_soon_as_it_leaves_qstat),
@@ -140,6 +145,27 @@ fn a_mistake_in_the_settings_stops_no_job() {
         "{said:?}"
     );
     assert!(c.sh("qconf -sql").err.contains("not in force"));
+}
+
+fn a_command_opens_only_changed_settings() {
+    let mut c = Cluster::new(1);
+    c.start_master();
+    eventually("the master's copy", || c.root().join("master/settings.current").is_symlink().then_some(()));
+    // The master reads the files too.
+    c.kill_master();
+    let watch = inotify::init(inotify::CreateFlags::CLOEXEC | inotify::CreateFlags::NONBLOCK).unwrap();
+    inotify::add_watch(&watch, c.root().join("config"), inotify::WatchFlags::OPEN).unwrap();
+    let opened_by = |script: &str| {
+        c.ok(script);
+        let mut buffer = [MaybeUninit::uninit(); 4096];
+        let mut events = inotify::Reader::new(&watch, &mut buffer);
+        std::iter::from_fn(|| events.next().ok().map(drop)).count()
+    };
+    for script in ["qsub -b y true", "\"$0\" sbatch --wrap true", "qstat", "\"$0\" squeue"] {
+        assert_eq!(opened_by(script), 0, "{script}");
+    }
+    c.configure("queues.toml", "[[queue]]\nname = 'new.q'\n");
+    assert!(opened_by("qsub -q new.q -b y true") > 0);
 }
 
 fn altered_and_copied_jobs_run_as_changed() {

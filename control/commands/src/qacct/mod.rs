@@ -186,7 +186,7 @@ fn qacct(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
         };
     };
     // A file that is named can be read without a cluster.
-    let settings = find::layout().ok().and_then(|layout| InForce::load(&layout).ok());
+    let settings = find::layout().ok().and_then(|layout| InForce::for_command(&layout).ok());
     let as_grid_engine = settings.is_some_and(|in_force| view::has_grid_engine_output(&in_force.settings));
     let mut take = |line: &Line<'_>| {
         if asked.wants(line) { show(out, line, as_grid_engine).map(|()| true) } else { Ok(false) }

@@ -4,6 +4,7 @@
 //! 2. While the files have a mistake, the last version that a master accepted stays in force, for masters and commands
 //!    alike. `the_accepted_version_stays_in_force_during_a_mistake`
 
+mod current;
 mod stored;
 
 use std::collections::{BTreeMap, BTreeSet};

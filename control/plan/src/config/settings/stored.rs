@@ -10,7 +10,7 @@ use files::{Error, Result, version};
 use crate::config::compatibility;
 use crate::config::queues;
 
-use super::{STOCK, Settings, Texts};
+use super::{STOCK, Settings, Texts, current};
 
 /// The name in `master/` of the last valid version.
 const ACCEPTED: &str = "settings.accepted";
@@ -71,11 +71,23 @@ impl InForce {
     /// # Errors
     /// The files have a mistake and no master has ever accepted a version, or they cannot be read.
     pub fn load(layout: &Layout) -> Result<InForce> {
+        InForce::from_texts(layout, read_texts(layout))
+    }
+
+    /// Loads the settings for a process that needs them once. It opens no file while the master's copy is up to date.
+    ///
+    /// # Errors
+    /// Those of [`InForce::load`].
+    pub fn for_command(layout: &Layout) -> Result<InForce> {
+        InForce::from_texts(layout, current::read(layout).map_or_else(|| read_texts(layout), Ok))
+    }
+
+    fn from_texts(layout: &Layout, texts: Result<Texts>) -> Result<InForce> {
         let parse = |texts: Texts| Ok((Settings::parse(&texts, &layout.config())?, texts));
         let gate = |(settings, texts): (Settings, Texts)| {
             crate::config::gates::check_settings(layout, &settings, &texts).map(|()| (settings, texts))
         };
-        match read_texts(layout).and_then(parse).and_then(gate) {
+        match texts.and_then(parse).and_then(gate) {
             Ok((settings, texts)) => Ok(InForce { settings, mistake: None, texts }),
             Err(error) if matches!(error, Error::Config(_) | Error::Refused(_)) || error.is_denied() => {
                 let Some(texts) = read_accepted(layout)? else { return Err(error) };
@@ -85,17 +97,14 @@ impl InForce {
         }
     }
 
-    /// Keeps this version for the time when the files have a mistake. For the active master.
+    /// Keeps this version for the commands, and for the time when the files have a mistake. For the active master, after
+    /// [`InForce::load`].
     pub fn accept(&self, layout: &Layout) -> Result<()> {
-        if read_accepted(layout).is_ok_and(|texts| texts.as_ref() == Some(&self.texts)) {
-            return Ok(());
+        if !read_accepted(layout).is_ok_and(|texts| texts.as_ref() == Some(&self.texts)) {
+            let bytes = sealed::seal_json(ACCEPTED_KIND, &self.texts)?;
+            Disk::default().publish(&layout.master(), ACCEPTED, &bytes, 0o644)?;
         }
-        Disk::default().publish(
-            &layout.master(),
-            ACCEPTED,
-            &sealed::seal_json(ACCEPTED_KIND, &self.texts)?,
-            0o644,
-        )
+        current::publish(layout, &self.texts)
     }
 }
 
