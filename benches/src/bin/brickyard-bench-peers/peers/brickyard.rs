@@ -87,6 +87,13 @@ impl System for Brickyard {
         self.cluster.mounts.iter_mut().try_for_each(|mount| mount.start().map(drop))
     }
 
+    /// Restarts the bricks.
+    fn drop_server_caches(&mut self) -> Result<()> {
+        self.cluster.bricks.iter_mut().try_for_each(Process::stop)?;
+        self.cluster.bricks.iter_mut().try_for_each(|brick| brick.start().map(drop))?;
+        self.cluster.wait_whole(READY_LIMIT)
+    }
+
     fn rpc_counts(&self, clients: Range<usize>) -> Result<Option<RpcCounts>> {
         let namespace = self.sum("meta_calls", clients.clone())?;
         Ok(Some(RpcCounts { namespace, brick: self.sum("brick_calls", clients)? }))

@@ -36,7 +36,8 @@ enum Program {
 
 /// The directories on the mount.
 struct Workspace {
-    environment: PathBuf,
+    /// Has a Python environment for each user, so that no cold import finds its data in the cache of a server.
+    environments: PathBuf,
     project: PathBuf,
     /// A local directory with Git's configuration.
     home: PathBuf,
@@ -85,25 +86,32 @@ fn load_programs() -> Result<()> {
 }
 
 impl Workspace {
-    /// Prepares both trees in the local directory `home`, and unpacks them on the first mount.
+    /// Prepares the trees in the local directory `home`, and unpacks them on the first mount.
     fn unpack(bench: &mut Bench, tree: &SourceTree, home: &Path) -> Result<Workspace> {
         let settings = "[safe]\ndirectory = *\n[user]\nname = bench\nemail = bench@example.org\n";
         fs::write(home.join(".gitconfig"), settings)?;
-        let (environment, project) = (bench.create_dir(0, "python")?, bench.create_dir(0, "project")?);
-        for (archive, dir) in [(python::pack(home)?, &environment), (pack_project(tree, home)?, &project)] {
-            output_of(Command::new("tar").arg("xf").arg(archive).arg("-C").arg(dir))?;
-            sync_dir(dir)?;
+        let unpack = |archive: &Path, name: &str| -> Result<PathBuf> {
+            let dir = bench.create_dir(0, name)?;
+            output_of(Command::new("tar").arg("xf").arg(archive).arg("-C").arg(&dir))?;
+            sync_dir(&dir)?;
+            Ok(dir)
+        };
+        let python = python::pack(home)?;
+        for (uid, _) in USERS {
+            unpack(&python, &format!("python-{uid}"))?;
         }
+        let project = unpack(&pack_project(tree, home)?, "project")?;
         // Git's index has to match the inodes as a new mount shows them, or `git status` reads every source.
         bench.drop_caches()?;
         output_of(git(home, &project).args(["update-index", "--refresh"]))?;
-        Ok(Workspace { environment, project, home: home.to_owned() })
+        Ok(Workspace { environments: bench.path(0, ""), project, home: home.to_owned() })
     }
 
     /// Runs a program once, verifies its output, and returns its duration.
     fn time(&self, program: Program, uid: u32) -> Result<Duration> {
+        let environment = self.environments.join(format!("python-{uid}"));
         let mut command = match program {
-            Program::Import => python::import(&self.environment),
+            Program::Import => python::import(&environment),
             Program::Git => git(&self.home, &self.project),
             Program::Make => Command::new("make"),
         };
@@ -115,7 +123,7 @@ impl Workspace {
         let output = output_of(&mut command)?;
         let elapsed = start.elapsed();
         match program {
-            Program::Import => python::check_import(&output, &self.environment)?,
+            Program::Import => python::check_import(&output, &environment)?,
             Program::Git => ensure!(output.is_empty(), "git finds changes:\n{output}"),
             Program::Make => ensure!(output.contains("Nothing to be done"), "make finds work:\n{output}"),
         }

@@ -34,7 +34,10 @@ pub fn run(bench: &mut Bench) -> Result<()> {
     })?;
     pass(bench, &data, "shuffle-cold")?;
 
-    bench.without_model_delays(|bench| bench.drop_caches())?;
+    bench.without_model_delays(|bench| {
+        bench.system.drop_server_caches()?;
+        bench.drop_caches()
+    })?;
     let mut warm = Command::new(binary()?);
     warm.arg("warm").arg(bench.path(0, ROOT));
     let (_, step) = bench.time(|| output_of(&mut warm))?;

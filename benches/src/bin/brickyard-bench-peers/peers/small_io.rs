@@ -18,7 +18,6 @@ use super::bench::{Bench, output_of};
 use super::content::{MIB, PAGE_BYTES};
 
 const DEPTHS: [u64; 2] = [1, 16];
-const FILE: &str = "small-io/file";
 /// Write steps are numbered from 1.
 const INITIAL_STEP: u64 = 0;
 
@@ -33,7 +32,9 @@ pub fn run(bench: &mut Bench) -> Result<()> {
     need(&[("fio", "fio")])?;
     bench.create_dir(0, "small-io")?;
     let bytes = bench.scale.random_file_mib * MIB;
-    create(&bench.path(0, FILE), bytes).context("cannot create the file for random I/O")?;
+    for depth in DEPTHS {
+        create(&bench.path(0, &file(depth)), bytes).context("cannot create a file for random I/O")?;
+    }
     for depth in DEPTHS {
         bench.drop_caches()?;
         measure(bench, Access::Read, depth, INITIAL_STEP)?;
@@ -41,10 +42,15 @@ pub fn run(bench: &mut Bench) -> Result<()> {
     for (step, depth) in (1..).zip(DEPTHS) {
         bench.drop_caches()?;
         let writes = measure(bench, Access::Write, depth, step)?;
-        let found = count_pages_of(step, &bench.path(1, FILE), bytes)?;
+        let found = count_pages_of(step, &bench.path(1, &file(depth)), bytes)?;
         ensure!(found == writes, "fio wrote {writes} pages, but another client finds {found}");
     }
     Ok(())
+}
+
+/// Each depth has a file of its own, so that no read finds its data in the cache of a server.
+fn file(depth: u64) -> String {
+    format!("small-io/file{depth}")
 }
 
 /// Runs fio with the marker of `step`, records its rate, and returns its number of operations.
@@ -58,7 +64,7 @@ fn measure(bench: &mut Bench, access: Access, depth: u64, step: u64) -> Result<u
         .args(["--allow_file_create=0", "--verify=pattern", "--verify_state_save=0"])
         .args(options)
         .arg(format!("--verify_pattern={:#018x}%o", marker(step)))
-        .arg(format!("--filename={}", bench.path(0, FILE).display()))
+        .arg(format!("--filename={}", bench.path(0, &file(depth)).display()))
         .arg(format!("--rw=rand{direction}"))
         .arg(format!("--bs={PAGE_BYTES}"))
         .arg(format!("--iodepth={depth}"))

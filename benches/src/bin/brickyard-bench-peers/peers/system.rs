@@ -108,6 +108,11 @@ pub trait System {
     /// Mounts all clients again.
     fn mount(&mut self) -> Result<()>;
 
+    /// Empties the caches of file data that the servers have in addition to the page cache.
+    fn drop_server_caches(&mut self) -> Result<()> {
+        Ok(())
+    }
+
     /// The RPC counters of these clients, if the system has any.
     fn rpc_counts(&self, _clients: Range<usize>) -> Result<Option<RpcCounts>> {
         Ok(None)
