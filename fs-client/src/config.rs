@@ -187,7 +187,7 @@ pub struct MountConfig {
     /// The limit on the kernel's background requests (read-ahead, asynchronous direct I/O, release) in flight. Default
     /// 64 per core, and at least 128.
     pub max_background: u16,
-    /// The kernel's read-ahead for a sequential reader, in KiB. Default 4096.
+    /// The kernel's read-ahead, in KiB. The kernel also reads this much around each page fault of a mapping. Default 512.
     pub kernel_readahead_kib: u32,
     /// How long [`Mount::stop`](crate::Mount::stop) waits for the flush, and then for the kernel to release the mount,
     /// before it aborts the connection. Default 10 s each.
@@ -222,7 +222,7 @@ impl Default for MountConfig {
             allow_non_empty: false,
             threads: cores,
             max_background: u16::try_from(64 * cores.max(2)).unwrap_or(u16::MAX),
-            kernel_readahead_kib: 4096,
+            kernel_readahead_kib: 512,
             stop_timeout: Duration::from_secs(10),
         }
     }
