@@ -57,7 +57,10 @@ fn restricted_tokens_give_restricted_mounts() -> Result<()> {
     node.sh("cd /mnt/m; exec 3<>open; rm open; echo data >&3; mv tree moved; rm -r moved")?;
     node.sh("umount /mnt/m")?;
 
+    node.sh("mkdir -m 711 unlisted; for name in a b c d; do echo $name >unlisted/$name; done; sync .")?;
     node.sh(&mount("squashed", "/work", &["--no-root"])?)?;
+    // The client tries to list a directory in which several lookups miss.
+    ensure!(node.sh("cat /mnt/m/unlisted/a /mnt/m/unlisted/b /mnt/m/unlisted/c")? == "a\nb\nc");
     node.sh(
         "ls -l /mnt/m; cp -r /usr/share/common-licenses /mnt/m/tree; diff -r tree /usr/share/common-licenses",
     )?;

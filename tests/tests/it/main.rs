@@ -44,6 +44,7 @@ mod hosts_hardware_soak;
 mod hosts_held;
 mod hosts_hostile;
 mod hosts_idle;
+mod hosts_import;
 mod hosts_leases;
 mod hosts_leave;
 mod hosts_linearizable;

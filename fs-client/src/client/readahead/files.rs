@@ -1,90 +1,211 @@
 //! Read-ahead across files: the first bytes of the files that follow in a directory. This module does no I/O.
 //!
+//! Each file that a program begins to read earns credit, which the client spends on the files after it. They wait in
+//! memory for their reader, so the order of the reads does not matter.
+//!
 //! 1. The bytes are used only while a read lease shows the file as it was at the request
 //!    (`files_read_ahead_never_show_old_bytes`).
-//! 2. Few files are read in vain, because only a file that is used makes room for another at once
-//!    (`random_readers_waste_little`).
+//! 2. The first file of a directory brings no others, unless most recent files were read ahead
+//!    (`one_file_in_each_directory_reads_nothing_ahead`).
+//! 3. The client reads at most [`FILES_PER_READ`] files ahead for each one that programs read, and one more window. It
+//!    reads far fewer after many have expired unused (`sparse_readers_waste_little`).
+//! 4. The memory and the reads in flight are bounded (`memory_and_reads_in_flight_are_bounded`).
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
+use bytes::Bytes;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::Instant;
 use wire::id::Ino;
 use wire::meta::{FileVersions, Timestamp};
 
 use super::Outcome;
+use crate::error::Error;
 
 /// How much of a file is read ahead, in bytes.
 pub(crate) const FIRST_BYTES: u64 = 256 << 10;
-/// The files that may be read ahead and unused: at first, and at most.
-const MIN_WINDOW: usize = 4;
+/// The most files that one read looks ahead, and the most reads in flight.
 pub(crate) const MAX_WINDOW: usize = 64;
-/// The most files in memory, including those that a reader has begun.
-const MAX_FILES: usize = 2 * MAX_WINDOW;
-/// A file is dropped after this time. Reads that are further apart are unrelated.
-const MAX_AGE: Duration = Duration::from_secs(1);
+/// The credit that a file earns when a program begins to read it.
+const FILES_PER_READ: usize = 4;
+/// With this score, the first small file of a directory brings its neighbours. See [`Run::score`].
+const TRUSTED_SCORE: u32 = 3;
+const MAX_SCORE: u32 = 16;
+/// Above this waste, only one in [`WASTEFUL_MISSES`] of the files that were not read ahead earns credit.
+const TOLERATED_WASTE: usize = 256;
+const WASTEFUL_MISSES: usize = 64;
+const MAX_WASTE: usize = 4 * TOLERATED_WASTE;
+/// The files take at most this share of the process's memory, and at most [`MAX_BYTES`].
+const MEMORY_DIVISOR: u64 = 32;
+const MAX_BYTES: u64 = 512 << 20;
+/// A smaller file counts as this many bytes.
+const MIN_SLOT_BYTES: u64 = 16 << 10;
+/// The most files, and the most directories, whose reads are remembered.
+const MAX_REMEMBERED: usize = 1 << 16;
+/// Reads that are further apart are unrelated. A file that a program has begun to read is dropped after this time.
+const MAX_PAUSE: Duration = Duration::from_secs(1);
+/// A file that no program has read is dropped after this time.
+const MAX_AGE: Duration = Duration::from_secs(60);
 
 /// Identifies the content of a file that no client is writing.
 pub(crate) type Stamp = (Timestamp, FileVersions);
+
+/// A file as a read lease shows it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Leased {
+    pub(crate) ino: Ino,
+    pub(crate) stamp: Stamp,
+    pub(crate) size: u64,
+}
+
+/// A read in flight.
+#[derive(Debug)]
+pub(crate) struct Fetch {
+    done: watch::Sender<Outcome>,
+    _in_flight: OwnedSemaphorePermit,
+}
+
+impl Fetch {
+    pub(crate) fn finish(self, read: Result<Bytes, Error>) {
+        self.done.send_replace(Some(read));
+    }
+
+    /// Returns when the file has expired, and no reader waits for it.
+    pub(crate) async fn abandoned(&self) {
+        self.done.closed().await;
+    }
+}
 
 #[derive(Debug)]
 struct Slot {
     stamp: Stamp,
     outcome: watch::Receiver<Outcome>,
-    since: Instant,
+    bytes: u64,
+    expires: Instant,
     is_used: bool,
 }
 
-/// The last file that a program began to read.
-#[derive(Debug, Clone, Copy)]
+/// A file that a program has begun to read. The kernel probably has its pages.
+#[derive(Debug)]
 struct Begun {
-    dir: Ino,
-    file: Ino,
+    stamp: Stamp,
     at: Instant,
 }
 
-/// The files that are read ahead for all programs of a client.
+/// Reads of files that follow each other without a long pause.
 #[derive(Debug, Default)]
+struct Run {
+    files: usize,
+    dirs: HashSet<Ino>,
+    /// How many files may be read ahead. A window can overdraw it.
+    credit: isize,
+    /// It rises by one with each file that was read ahead, and any other file halves it.
+    score: u32,
+}
+
+/// The files that are read ahead for all programs of a client.
+#[derive(Debug)]
 pub(crate) struct NextFiles {
     slots: HashMap<Ino, Slot>,
-    last: Option<Begun>,
-    /// How far the window has grown beyond [`MIN_WINDOW`].
-    credit: usize,
+    /// The memory that further slots may take.
+    free_bytes: u64,
+    in_flight: Arc<Semaphore>,
+    begun: HashMap<Ino, Begun>,
+    last_begun_at: Instant,
+    run: Run,
+    /// The files that have expired unused, less those that were used since.
+    waste: usize,
+}
+
+impl Default for NextFiles {
+    fn default() -> Self {
+        Self::new(MAX_BYTES.min(wire::memory::limit_bytes() as u64 / MEMORY_DIVISOR))
+    }
 }
 
 impl NextFiles {
-    /// Notes that a program begins to read a file. Returns how many of the next files to read ahead.
-    pub(crate) fn begin(&mut self, dir: Ino, file: Ino) -> usize {
-        let last = self.last.replace(Begun { dir, file, at: Instant::now() });
-        let last = last.filter(|last| last.at.elapsed() < MAX_AGE);
-        if last.is_some_and(|last| last.file == file) {
-            return 0;
+    fn new(free_bytes: u64) -> Self {
+        Self {
+            slots: HashMap::new(),
+            free_bytes,
+            in_flight: Arc::new(Semaphore::new(MAX_WINDOW)),
+            begun: HashMap::new(),
+            last_begun_at: Instant::now(),
+            run: Run::default(),
+            waste: 0,
         }
-        let is_hit =
-            self.slots.get_mut(&file).is_some_and(|slot| !std::mem::replace(&mut slot.is_used, true));
-        self.credit = match last {
-            Some(_) => (self.credit + usize::from(is_hit)).min(MAX_WINDOW - MIN_WINDOW),
-            None => 0,
-        };
-        let is_scan = self.credit > 0 || last.is_some_and(|last| last.dir == dir);
-        let (window, unused) =
-            (MIN_WINDOW + self.credit, self.slots.values().filter(|slot| !slot.is_used).count());
-        // Half a window at a time, so that one request brings several inline files.
-        if !is_scan || (is_hit && unused > window / 2) {
-            return 0;
-        }
-        window.saturating_sub(unused).min(MAX_FILES.saturating_sub(self.slots.len()))
     }
 
-    /// Makes a slot for a file, unless it has one. The caller reads the file into it.
-    pub(crate) fn add(&mut self, file: Ino, stamp: Stamp) -> Option<watch::Sender<Outcome>> {
-        if self.slots.get(&file).is_some_and(|slot| slot.stamp == stamp) {
-            return None;
+    /// Notes that a program begins to read a file. Returns whether its neighbours may be read ahead.
+    pub(crate) fn begin(&mut self, dir: Ino, file: Leased) -> bool {
+        let now = Instant::now();
+        match self.begun.get(&file.ino).filter(|begun| begun.stamp == file.stamp) {
+            Some(begun) if now < begun.at + MAX_PAUSE => return false,
+            // The kernel has dropped the pages of this file, and so probably those of the others.
+            Some(_) => self.begun.clear(),
+            None => {}
         }
-        let (done, outcome) = watch::channel(None);
-        self.slots.insert(file, Slot { stamp, outcome, since: Instant::now(), is_used: false });
-        Some(done)
+        if now >= self.last_begun_at + MAX_PAUSE || self.run.dirs.len() >= MAX_REMEMBERED {
+            self.run = Run::default();
+        }
+        if self.begun.len() >= MAX_REMEMBERED {
+            self.begun.clear();
+        }
+        self.begun.insert(file.ino, Begun { stamp: file.stamp, at: now });
+        self.last_begun_at = now;
+        let slot = self.slots.get_mut(&file.ino).filter(|slot| slot.stamp == file.stamp);
+        let is_hit = slot.is_some();
+        if let Some(slot) = slot {
+            slot.is_used = true;
+            slot.expires = now + MAX_PAUSE;
+            self.waste = self.waste.saturating_sub(1);
+        }
+        let run = &mut self.run;
+        let is_trusted = run.score >= TRUSTED_SCORE && file.size <= FIRST_BYTES;
+        let is_known_dir = !run.dirs.insert(dir);
+        run.files += 1;
+        run.score = if is_hit { MAX_SCORE.min(run.score + 1) } else { run.score / 2 };
+        if is_hit || self.waste <= TOLERATED_WASTE || run.files.is_multiple_of(WASTEFUL_MISSES) {
+            run.credit = (run.credit + FILES_PER_READ as isize).min(MAX_WINDOW as isize);
+        }
+        run.credit > 0 && (is_hit || is_known_dir || is_trusted)
+    }
+
+    /// Makes slots for some of the files that follow the one of [`NextFiles::begin`]. The caller reads the files, which
+    /// come with their index in `following`.
+    pub(crate) fn add(&mut self, following: &[Leased]) -> Vec<(usize, Fetch)> {
+        let mut fetches = Vec::new();
+        // Half a window at a time, so that one request brings several inline files and a disk reads neighbours together.
+        if !following.iter().take(MAX_WINDOW / 2).any(|file| self.lacks(file)) {
+            return fetches;
+        }
+        let most = FILES_PER_READ * self.run.files.saturating_sub(1);
+        for (index, file) in following.iter().enumerate() {
+            let bytes = file.size.clamp(MIN_SLOT_BYTES, FIRST_BYTES);
+            if !self.lacks(file) {
+                continue;
+            }
+            if fetches.len() >= most || bytes > self.free_bytes {
+                break;
+            }
+            let Ok(permit) = self.in_flight.clone().try_acquire_owned() else { break };
+            let (done, outcome) = watch::channel(None);
+            let expires = Instant::now() + MAX_AGE;
+            self.remove(file.ino);
+            self.slots.insert(file.ino, Slot { stamp: file.stamp, outcome, bytes, expires, is_used: false });
+            self.free_bytes -= bytes;
+            fetches.push((index, Fetch { done, _in_flight: permit }));
+        }
+        self.run.credit -= fetches.len() as isize;
+        fetches
+    }
+
+    /// Whether this content was neither read nor read ahead.
+    fn lacks(&self, file: &Leased) -> bool {
+        self.slots.get(&file.ino).is_none_or(|slot| slot.stamp != file.stamp)
+            && self.begun.get(&file.ino).is_none_or(|begun| begun.stamp != file.stamp)
     }
 
     /// The outcome of a file's read, if the file had this stamp then.
@@ -94,16 +215,16 @@ impl NextFiles {
 
     /// Drops a file whose reader has come to the end of the bytes.
     pub(crate) fn remove(&mut self, file: Ino) {
-        self.slots.remove(&file);
+        self.free_bytes += self.slots.remove(&file).map_or(0, |slot| slot.bytes);
     }
 
-    /// Drops old files. The window shrinks if one of them was read in vain.
+    /// Drops old files.
     pub(crate) fn expire(&mut self) {
-        let is_old = |slot: &Slot| slot.since.elapsed() >= MAX_AGE;
-        if self.slots.values().any(|slot| is_old(slot) && !slot.is_used) {
-            self.credit /= 2;
+        let now = Instant::now();
+        for (_, slot) in self.slots.extract_if(|_, slot| now >= slot.expires) {
+            self.free_bytes += slot.bytes;
+            self.waste = MAX_WASTE.min(self.waste + usize::from(!slot.is_used));
         }
-        self.slots.retain(|_, slot| !is_old(slot));
     }
 }
 
@@ -111,27 +232,88 @@ impl NextFiles {
 mod tests {
     use super::*;
 
-    /// Reads files of one directory in this order. Returns how many were read ahead, and how many of those were used.
-    fn read(files: impl Iterator<Item = u64>) -> (usize, usize) {
-        let (mut next, stamp, mut counts) = (NextFiles::default(), Stamp::default(), (0, 0));
-        for file in files {
-            let wanted = next.begin(Ino(1), Ino(file));
-            counts.0 += (file + 1..).filter_map(|later| next.add(Ino(later), stamp)).take(wanted).count();
-            counts.1 += usize::from(next.find(Ino(file), stamp).is_some());
+    const FILE_BYTES: u64 = 20_000;
+
+    fn leased(ino: u64) -> Leased {
+        Leased { ino: Ino(ino), stamp: Stamp::default(), size: FILE_BYTES }
+    }
+
+    #[derive(Debug, Default, PartialEq, Eq)]
+    struct Counts {
+        ahead: usize,
+        used: usize,
+    }
+
+    /// Begins to read a file in directories of `per_dir` files, and returns the reads that this starts.
+    fn begin(next: &mut NextFiles, per_dir: u64, file: u64) -> Vec<(usize, Fetch)> {
+        let dir = file / per_dir;
+        let following = (1..per_dir).map(|step| leased(dir * per_dir + (file + step) % per_dir));
+        let following: Vec<Leased> = following.take(MAX_WINDOW).collect();
+        if next.begin(Ino(dir), leased(file)) { next.add(&following) } else { Vec::new() }
+    }
+
+    /// Reads files in this order, one every 10 ms.
+    async fn read(next: &mut NextFiles, per_dir: u64, files: impl Iterator<Item = u64>) -> Counts {
+        let mut counts = Counts::default();
+        for (nth, file) in files.enumerate() {
+            counts.ahead += begin(next, per_dir, file).len();
+            counts.used += usize::from(next.find(Ino(file), Stamp::default()).is_some());
             next.remove(Ino(file));
+            tokio::time::advance(Duration::from_millis(10)).await;
+            if nth % 20 == 0 {
+                next.expire();
+            }
         }
         counts
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_scan_finds_every_file_after_the_second() {
-        let (ahead, used) = read(100..1100);
-        assert_eq!(used, 998);
-        assert!(ahead <= used + MAX_WINDOW, "{ahead}");
+        let mut next = NextFiles::new(MAX_BYTES);
+        // The second scan reaches the client only because the kernel has dropped the pages.
+        for _ in 0..2 {
+            let counts = read(&mut next, 1_000_000, 100..1100).await;
+            assert!(counts.used >= 998 && counts.ahead <= counts.used + MAX_WINDOW, "{counts:?}");
+            tokio::time::advance(MAX_AGE).await;
+            next.expire();
+        }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn random_readers_waste_little() {
-        assert_eq!(read((1..1000).map(|file| file * 100)), (MIN_WINDOW, 0));
+    async fn a_shuffled_pass_finds_most_files_and_reads_none_twice() {
+        let shuffled = (0..4000).map(|nth| nth * 1571 % 4000);
+        let counts = read(&mut NextFiles::new(MAX_BYTES), 200, shuffled).await;
+        assert!(counts.used > 3200 && counts.ahead == counts.used, "{counts:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_file_in_each_directory_reads_nothing_ahead() {
+        let counts = read(&mut NextFiles::new(MAX_BYTES), 100, (0..500).map(|dir| dir * 100)).await;
+        assert_eq!(counts, Counts::default());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn sparse_readers_waste_little() {
+        let mut next = NextFiles::new(MAX_BYTES);
+        let mut files = (0..).map(|nth| nth * 100);
+        let two = read(&mut next, 1 << 30, files.by_ref().take(2)).await;
+        assert_eq!(two.ahead, FILES_PER_READ);
+        let first_minute = read(&mut next, 1 << 30, files.by_ref().take(6400)).await;
+        assert!(first_minute.ahead <= 6400 * FILES_PER_READ + MAX_WINDOW, "{first_minute:?}");
+        let later = read(&mut next, 1 << 30, files.take(6400)).await;
+        assert!(later.ahead <= 6400 / 16 + 2 * MAX_WINDOW, "{later:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn memory_and_reads_in_flight_are_bounded() {
+        let mut next = NextFiles::new(100 * FILE_BYTES);
+        let in_flight: Vec<_> = (0..100).flat_map(|nth| begin(&mut next, 1 << 30, nth * 100)).collect();
+        assert_eq!(in_flight.len(), MAX_WINDOW);
+        drop(in_flight);
+        let counts = read(&mut next, 1 << 30, (100..200).map(|nth| nth * 100)).await;
+        assert_eq!(counts.ahead, 100 - MAX_WINDOW);
+        tokio::time::advance(MAX_AGE).await;
+        next.expire();
+        assert_eq!(next.free_bytes, 100 * FILE_BYTES);
     }
 }

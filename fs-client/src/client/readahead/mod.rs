@@ -12,7 +12,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
-pub(crate) use files::{FIRST_BYTES, MAX_WINDOW, NextFiles};
+pub(crate) use files::{FIRST_BYTES, Fetch, Leased, MAX_WINDOW, NextFiles};
 pub(crate) use stream::{Stream, Streams};
 
 use super::rpc::PIECE_BYTES;

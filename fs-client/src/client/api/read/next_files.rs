@@ -5,12 +5,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::watch;
 use wire::id::Ino;
-use wire::meta::{Attr, FsReply, FsRequest, MAX_INLINE_BATCH};
+use wire::meta::{Attr, FileVersions, FsReply, FsRequest, MAX_INLINE_BATCH};
 
 use crate::client::Client;
 use crate::client::file::File;
 use crate::client::lease::Namespace;
-use crate::client::readahead::{FIRST_BYTES, MAX_WINDOW, Outcome};
+use crate::client::readahead::{FIRST_BYTES, Fetch, Leased, MAX_WINDOW, Outcome};
 use crate::client::rpc::{Stack, Validity};
 use crate::locked;
 use crate::metrics::add;
@@ -18,7 +18,11 @@ use crate::metrics::add;
 const _: () = assert!(MAX_WINDOW <= MAX_INLINE_BATCH);
 
 /// A file to read ahead, and where its bytes go.
-type Prefetch = (Attr, watch::Sender<Outcome>);
+type Prefetch = (Attr, Fetch);
+
+fn leased(attr: &Attr, versions: FileVersions) -> Leased {
+    Leased { ino: attr.ino, stamp: (attr.ctime, versions), size: attr.size }
+}
 
 /// The bytes that were read for a file, with the zeros that follow them.
 fn padded(attr: &Attr, bytes: Bytes) -> Bytes {
@@ -57,10 +61,10 @@ impl Client {
         if offset >= FIRST_BYTES || file.options.direct || self.has_write_lease(file.ino()) {
             return None;
         }
-        if offset == 0 {
-            self.read_next_files(file.ino());
-        }
         let (attr, versions) = self.namespace().known_file(file.ino())?;
+        if offset == 0 {
+            self.read_next_files(leased(&attr, versions));
+        }
         Some((locked(&self.files.next_files).find(attr.ino, (attr.ctime, versions))?, attr.size))
     }
 
@@ -68,39 +72,33 @@ impl Client {
         self.files.table.get(ino).is_some_and(|inode| !inode.state().writeback.lease.is_none())
     }
 
-    fn read_next_files(&self, ino: Ino) {
-        let Some(dir) = self.namespace().directory_of(ino) else { return };
-        let count = locked(&self.files.next_files).begin(dir, ino);
-        if count == 0 {
+    fn read_next_files(&self, file: Leased) {
+        let Some(dir) = self.namespace().directory_of(file.ino) else { return };
+        if !locked(&self.files.next_files).begin(dir, file) {
             return;
         }
-        let mut next = self.namespace().files_after(ino, MAX_WINDOW);
+        let mut next = self.namespace().files_after(file.ino, MAX_WINDOW);
         // The bricks may lack what this client has written under its lease.
         next.retain(|(attr, _)| attr.size > 0 && attr.layout.is_valid() && !self.has_write_lease(attr.ino));
         // The attributes do not say where the chunks of a layered file are.
         next.retain(|(attr, _)| attr.kept || !attr.layered.0);
-        let (inline, on_bricks): (Vec<Prefetch>, Vec<Prefetch>) = {
-            let mut files = locked(&self.files.next_files);
-            let added = next.into_iter().filter_map(|(attr, versions)| {
-                files.add(attr.ino, (attr.ctime, versions)).map(|done| (attr, done))
-            });
-            added.take(count).partition(|(attr, _)| attr.kept)
-        };
+        let following: Vec<Leased> = next.iter().map(|(attr, versions)| leased(attr, *versions)).collect();
+        let fetches = locked(&self.files.next_files).add(&following);
+        let fetches = fetches.into_iter().map(|(index, fetch)| (next[index].0.clone(), fetch));
+        let (inline, on_bricks): (Vec<Prefetch>, Vec<Prefetch>) = fetches.partition(|(attr, _)| attr.kept);
         add(&self.rpc().metrics.readahead_files, (inline.len() + on_bricks.len()) as u64);
         if !inline.is_empty() {
             self.runtime().spawn(read_inline(self.namespace().clone(), inline));
         }
-        for (attr, done) in on_bricks {
+        for (attr, fetch) in on_bricks {
             let (rpc, stack) = (self.rpc().clone(), Stack::of(attr.ino, &attr, &[], Validity::Unconfirmed));
             let Some(piece) = attr.layout.pieces(0, attr.size, FIRST_BYTES as u32).next() else { continue };
             self.runtime().spawn(async move {
-                tokio::select! {
-                    read = rpc.read_piece(&stack, piece) => {
-                        done.send_replace(Some(read.map(|bytes| padded(&attr, bytes))));
-                    }
-                    // The file has expired.
-                    () = done.closed() => {}
-                }
+                let read = tokio::select! {
+                    read = rpc.read_piece(&stack, piece) => read,
+                    () = fetch.abandoned() => return,
+                };
+                fetch.finish(read.map(|bytes| padded(&attr, bytes)));
             });
         }
     }
@@ -113,9 +111,9 @@ async fn read_inline(namespace: Arc<Namespace>, files: Vec<Prefetch>) {
         Ok(FsReply::Inline(found)) => found,
         reply => return tracing::debug!(error = ?reply.err(), "could not read inline files ahead"),
     };
-    for (attr, done) in files {
+    for (attr, fetch) in files {
         if let Some(data) = found.iter().find(|data| (data.ino, data.ctime) == (attr.ino, attr.ctime)) {
-            done.send_replace(Some(Ok(padded(&attr, data.bytes.clone()))));
+            fetch.finish(Ok(padded(&attr, data.bytes.clone())));
         }
     }
 }

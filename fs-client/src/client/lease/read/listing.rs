@@ -13,6 +13,7 @@ use wire::meta::{
     Attr, DirEntry, FileKind, FileVersions, FsReply, FsRequest, LeasedPage, List, Name, Page, PageStart,
     ReadLeaseGrant, Timestamp,
 };
+use wire::status::Status;
 use wire::version::{Added, DIRECTORY_BATCHES};
 
 use super::super::Namespace;
@@ -105,14 +106,17 @@ impl Listing {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Position {
     dir: Ino,
-    /// The next regular file of the page.
+    /// The next regular file of the page. In a page with the whole directory, the first one follows the last.
     next: Option<Ino>,
 }
 
 impl State {
     /// Caches what a page grants leases on. `asked` is [`State::forgets`] at the request.
     pub(super) fn keep_page(&mut self, page: &Page, leased: &ReadLeaseGrant, asked: u64) {
-        let (dir, mut next) = (page.dir.ino, None);
+        let dir = page.dir.ino;
+        let is_whole = page.after == DirCookie(0) && page.end;
+        let first = page.entries.iter().find(|entry| entry.kind == FileKind::File && entry.attr.is_some());
+        let mut next = first.filter(|_| is_whole).map(|entry| entry.ino);
         let mut versions = leased.versions.iter().rev();
         for attr in page.entries.iter().rev().filter_map(|entry| entry.attr.as_ref()) {
             let is_file = attr.kind == FileKind::File;
@@ -222,14 +226,19 @@ impl Namespace {
     }
 
     /// Fetches the neighbours of a name that is not cached, if programs are going through its directory. Returns whether
-    /// it did.
+    /// it asked for them.
     pub(crate) async fn look_ahead(&self, dir: Ino, name: &Name) -> Result<bool, Error> {
-        let wanted = self.caches_entries_of(dir).then(|| locked(&self.leases.scans).missed(dir));
+        let entries = self.last_size(dir);
+        let wanted = self.caches_entries_of(dir).then(|| locked(&self.leases.scans).missed(dir, entries));
         let Some(max) = wanted.flatten() else { return Ok(false) };
-        let page = self
-            .fetch_page(List { dir, start: PageStart::Near(name.clone()), max, with_attrs: true })
-            .await?;
-        locked(&self.leases.scans).fetched(dir, page.entries.len() as u32);
+        let list = List { dir, start: PageStart::Near(name.clone()), max, with_attrs: true };
+        let fetched = match self.fetch_page(list).await {
+            Ok(page) => page.entries.len() as u32,
+            // A restricted client may look names up in a directory that it may not list.
+            Err(Error::Refused { status: Status::Denied, .. }) => 0,
+            Err(error) => return Err(error),
+        };
+        locked(&self.leases.scans).fetched(dir, fetched);
         Ok(true)
     }
 
@@ -266,6 +275,7 @@ impl Namespace {
         let files = std::iter::successors(state.known(file), |known| {
             state.inodes.get(&known.position?.next?).map(Box::as_ref)
         });
-        files.skip(1).take(most).filter_map(|known| Some((known.attr.clone(), known.versions?))).collect()
+        let others = files.skip(1).take_while(|known| known.attr.ino != file);
+        others.take(most).filter_map(|known| Some((known.attr.clone(), known.versions?))).collect()
     }
 }
