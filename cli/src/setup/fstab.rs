@@ -61,7 +61,11 @@ impl Line {
     }
 
     pub fn is_ours(&self) -> bool {
-        self.options.split(',').any(|option| option == MARK)
+        self.has_option(MARK)
+    }
+
+    pub fn has_option(&self, name: &str) -> bool {
+        self.options.split(',').any(|option| option == name)
     }
 
     pub fn is_present(&self) -> Result<bool> {

@@ -291,7 +291,10 @@ impl Plan {
     }
 
     fn fstab_line(&self) -> Line {
-        let mut options = vec![format!("cred={CLIENT_CREDENTIAL}")];
+        // `bindroot` saves users a request for each absolute path. An administrator's `nobindroot` stays.
+        let is_declined = self.present.mount.as_ref().is_some_and(|old| old.has_option("nobindroot"));
+        let root = if is_declined { "nobindroot" } else { "bindroot" };
+        let mut options = vec![format!("cred={CLIENT_CREDENTIAL}"), root.to_owned()];
         let old = self.present.bricks.iter().map(|brick| &brick.name);
         let new = self.bricks.iter().map(|brick| &brick.disk.name);
         let mut after: Vec<String> = old.chain(new).map(|name| units::brick(name)).collect();

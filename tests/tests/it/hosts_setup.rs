@@ -172,6 +172,9 @@ fn setup_and_join_are_killed_at_each_step_and_give_the_same_result() -> Result<(
     ensure!(calm.sh("server2", &format!("brickyard join {token} {DISK}"))? == second);
     ensure!(calm.sh("server2", "brickyard join --dry-run")? == "systemctl daemon-reload");
     ensure!(result(&mut calm)? == expected, "a second run has changed something");
+    ensure!(calm.sh("server2", "findmnt -n -o FSROOT /mnt/brickyard")? == "/bindroot");
+    let declined = "sed -i s/,bindroot/,nobindroot/ /etc/fstab; brickyard join --dry-run";
+    ensure!(calm.sh("server2", declined)? == "systemctl daemon-reload");
     drop(calm);
 
     let mut hosts = Fresh::new(2)?;
