@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Result, anyhow, ensure};
 use brickyard_tests::cluster::binary;
+use brickyard_tests::hardware::{Hardware, Impairment};
 use brickyard_tests::{HostCluster, Run, Shape, disks, metrics, seed, tree, uncached};
 
 const DIRS: u64 = 20;
@@ -224,6 +225,37 @@ fn random_lookups_need_few_requests(m: &Mounts) -> Result<()> {
     let requests = m.count("meta_calls", stat_all)?;
     ensure!(requests < FILES / 4, "{FILES} lookups in random order need {requests} RPCs");
     Ok(())
+}
+
+/// Each round trip takes 50 ms. The listed directory is unchanged, but its parent changes before each listing.
+#[test]
+fn a_listing_needs_few_requests_while_replies_are_delayed() -> Result<()> {
+    const LISTED: u64 = 100;
+    let hardware = Hardware { round_trip_ms: Some(0), ..Hardware::default() };
+    let shape = Shape { bricks: 1, replicas: 1 };
+    let mut m = Mounts::of(HostCluster::prepare_with_servers_on(shape, 1, hardware)?)?;
+    let listed = m.there.join("parent/listed");
+    fs::create_dir_all(&listed)?;
+    (0..LISTED).try_for_each(|number| fs::write(file_in(&listed, number), ""))?;
+    m.remount_there()?;
+    m.cluster.impair_links(Impairment::between_hosts(Duration::from_millis(50), 0.0))?;
+    let list = || {
+        let entries = fs::read_dir(m.here.join("parent/listed"))?.collect::<Result<Vec<_>, _>>()?;
+        ensure!(entries.len() as u64 == LISTED, "{} entries", entries.len());
+        entries.iter().try_for_each(|entry| Ok(fs::metadata(entry.path()).map(drop)?))
+    };
+    for changer in [&m.there, &m.here] {
+        let mut requests = Vec::new();
+        for mode in [0o755, 0o775, 0o755, 0o775, 0o755] {
+            fs::set_permissions(changer.join("parent"), PermissionsExt::from_mode(mode))?;
+            requests.push(m.count("meta_calls", list)?);
+        }
+        // A stall of the host can cost a listing its leases.
+        requests.sort_unstable();
+        ensure!(requests[3] <= 15, "listings after changes through {changer:?} need {requests:?} RPCs");
+    }
+    m.cluster.impair_links(Impairment::default())?;
+    m.finish()
 }
 
 #[test]

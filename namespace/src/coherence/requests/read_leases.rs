@@ -224,8 +224,9 @@ impl Coherence {
         let read = lock(&self.leader.read_leases).change_number();
         let reply = self.fs(header, request).await?;
         let Some(attr) = reply.attr() else { return Ok((reply, None)) };
+        let inodes: Vec<Ino> = parent.into_iter().chain([attr.ino]).collect();
+        lock(&self.leader.read_leases).record_read(requester.0, &inodes, Instant::now());
         let grant = self.versions_if_leasable(requester.0, attr).and_then(|versions| {
-            let inodes: Vec<Ino> = parent.into_iter().chain([attr.ino]).collect();
             let generation = self.grant_leases(requester, &inodes, read)?;
             Some(ReadLeaseGrant {
                 generation,

@@ -19,6 +19,8 @@
 //!    about the directory wait for that (`changed_entries_are_recalled_until_the_lease_would_lapse`).
 //! 8. The table is bounded. It evicts the oldest leases, and no reply waits for that (`oldest_leases_are_evicted`,
 //!    `full_table_evicts_from_the_largest_holder`).
+//! 9. A recalled inode is not leased for a while (`lease_pause_grows_with_contention`), except to a session that reads
+//!    it much more often than others change it (`frequent_reader_leases_a_contended_inode`).
 //!
 //! Only the leader's memory holds the table. A new leader waits until its predecessor's leases have expired
 //! ([`crate::server::term::await_old_leases`]).
@@ -27,13 +29,14 @@ mod changes;
 mod followed;
 mod holder;
 mod own_changes;
+mod readers;
 #[cfg(test)]
 mod tests;
+mod unresponsive;
 mod waits;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -48,11 +51,11 @@ use followed::Followed;
 pub use holder::Recalls;
 use holder::{Holder, INODES_PER_REPLY, Recall};
 use own_changes::OwnChanges;
+use readers::Readers;
+use unresponsive::Unresponsive;
 pub use waits::Wait;
 use waits::Waits;
 
-/// A session that has missed a recall gets no leases for this long, because every mutation would wait for it again.
-const UNRESPONSIVE_PAUSE: Duration = Duration::from_secs(10);
 /// The most leases of all sessions together. A lease takes at most 150 bytes.
 const MAX_TOTAL_LEASES: usize = 4 * MAX_READ_LEASES;
 /// A session with this many leases gets none on inodes that it creates. A program that creates so many seldom reads
@@ -103,8 +106,8 @@ pub struct ReadLeases {
     followed: Followed,
     waits: Waits,
     own_changes: OwnChanges,
-    /// The sessions that have missed a recall, each with the time until which it gets no leases.
-    unresponsive: HashMap<SessionId, Instant>,
+    readers: Readers,
+    unresponsive: Unresponsive,
     /// No lease is granted until this time, because leadership is being transferred.
     paused_until: Option<Instant>,
 }
@@ -139,6 +142,7 @@ impl ReadLeases {
         for &ino in &batch.inodes {
             self.changes.begin(ino);
             self.own_changes.record_write(ino, batch.authors(ino));
+            self.readers.record_write(ino, batch.authors(ino));
             let (holders, mut followers) = (self.holders_of(ino), self.followed.sessions(ino, now));
             followers.retain(|session| {
                 let is_own = self.own_changes.is_changing(*session, ino)
@@ -206,7 +210,14 @@ impl ReadLeases {
     pub fn can_lease(&self, session: SessionId, ino: Ino, read: u64, now: Instant) -> bool {
         !self.own_changes.is_changing(session, ino)
             && !self.may_have_changed(ino, read)
-            && !self.changes.is_paused(ino, now)
+            && (!self.changes.is_paused(ino, now) || self.readers.is_frequent(ino, session))
+    }
+
+    /// Counts a request of a session for these inodes, before their grant.
+    pub fn record_read(&mut self, session: SessionId, inodes: &[Ino], now: Instant) {
+        for &ino in inodes.iter().filter(|ino| self.changes.is_paused(**ino, now)) {
+            self.readers.record_read(ino, session);
+        }
     }
 
     /// Grants leases on all `inodes` or on none. They were read after change `read`, for a request with this count of
@@ -235,9 +246,7 @@ impl ReadLeases {
             Some(_) => {}
             None => self.drop_expired(now),
         }
-        if self.unresponsive.get(&session).is_some_and(|until| *until > now)
-            || self.paused_until.is_some_and(|until| until > now)
-        {
+        if self.unresponsive.is_paused(session, now) || self.paused_until.is_some_and(|until| until > now) {
             return None;
         }
         let Self { holders, leases, serial, .. } = self;
@@ -321,13 +330,12 @@ impl ReadLeases {
     /// Drops the leases that have lapsed and cannot be resumed.
     fn drop_expired(&mut self, now: Instant) {
         let Self { holders, expired, unresponsive, serial, .. } = self;
-        unresponsive.retain(|_, until| *until > now);
         holders.retain(|session, holder| {
             if !holder.is_expired(now) {
                 return true;
             }
             if holder.is_awaited() {
-                unresponsive.insert(*session, holder.until + UNRESPONSIVE_PAUSE);
+                unresponsive.record_miss(*session, holder.until);
             }
             let mut leases = std::mem::take(&mut holder.by_age);
             leases.extend(holder.recalls.iter().filter_map(|recall| Some((recall.evicts?, recall.ino))));

@@ -1,10 +1,14 @@
 #![allow(clippy::unwrap_used)]
 
+use std::time::Duration;
+
 use proptest::prelude::*;
 use wire::meta::{MAX_RECALLED_NAMES, Name};
 use wire::timing::LEASE_RESUMABLE;
 
 use super::changes::MIN_PAUSE;
+use super::readers::FREQUENT_READS;
+use super::unresponsive::{FIRST_PAUSE, LONGEST_PAUSE};
 use super::*;
 use crate::store::{Changes, Footprint, keys};
 
@@ -97,6 +101,50 @@ fn lease_pause_grows_with_contention() {
     }
 }
 
+/// Invariant 9.
+#[test]
+fn frequent_reader_leases_a_contended_inode() {
+    let now = Instant::now();
+    let mut leases = leased(&[A], now);
+    let requests_until_leased = |leases: &mut ReadLeases, session| {
+        take(leases, session, now);
+        (1..=2 * FREQUENT_READS).find(|_| {
+            leases.record_read(session, &[DIR], now);
+            leases.grant((session, 1), &[DIR], leases.change_number(), now).is_some()
+        })
+    };
+    for (author, requests) in [(None, FREQUENT_READS), (Some(B), FREQUENT_READS), (Some(A), 1)] {
+        write(&mut leases, &[command(author, &[DIR.0], &[])], &[], now);
+        assert!(deadline(&leases, DIR, now).is_some(), "the change waits for the reader");
+        assert_eq!(requests_until_leased(&mut leases, A), Some(requests), "after a change by {author:?}");
+        assert!(!leases.can_lease(B, DIR, leases.change_number(), now), "the other session has not read");
+    }
+    for _ in 0..3 {
+        change(&mut leases, DIR, now);
+        (1..FREQUENT_READS).for_each(|_| leases.record_read(B, &[DIR], now));
+        assert!(!leases.can_lease(B, DIR, leases.change_number(), now), "it reads too seldom");
+    }
+}
+
+/// Invariant 3.
+#[test]
+fn pause_grows_while_a_session_misses_recalls() {
+    let mut now = Instant::now();
+    let mut leases = leased(&[A], now);
+    let mut miss = |after: Duration, pause: Duration| {
+        now += after;
+        assert!(leases.grant((A, 1), &[DIR], leases.change_number(), now).is_some());
+        let read = change(&mut leases, DIR, now);
+        now += LEASE_AT_LEADER + pause;
+        assert_eq!(leases.grant((A, 1), &[Ino(9)], read, now - Duration::from_millis(1)), None);
+        assert!(leases.grant((A, 1), &[Ino(9)], read, now).is_some());
+    };
+    for pause in [FIRST_PAUSE, FIRST_PAUSE * 4, LONGEST_PAUSE, LONGEST_PAUSE] {
+        miss(Duration::ZERO, pause);
+    }
+    miss(LONGEST_PAUSE, FIRST_PAUSE);
+}
+
 /// Invariant 2.
 #[test]
 fn read_before_a_change_gets_no_lease() {
@@ -142,7 +190,7 @@ fn unresponsive_holder_is_awaited_until_expiry() {
     assert_eq!(deadline(&leases, DIR, until), None);
     assert_eq!(leases.grant((A, 1), &[Ino(9)], read, until), None, "the session has missed a recall");
     assert!(leases.pending_recalls(A, until).1.inodes.is_empty(), "expired leases need no recall");
-    assert!(leases.grant((A, 1), &[Ino(9)], read, until + UNRESPONSIVE_PAUSE).is_some());
+    assert!(leases.grant((A, 1), &[Ino(9)], read, until + FIRST_PAUSE).is_some());
 }
 
 #[test]
