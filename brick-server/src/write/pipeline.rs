@@ -27,7 +27,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout};
 use wire::brick::{BrickCall, BrickReply, BrickRequest, ChainRef, PipelinedPayload, WriteOp};
 use wire::chunk::MAX_IO_BYTES;
-use wire::id::{BrickId, SessionId};
+use wire::id::BrickId;
 use wire::net::{Arriving, Endpoint};
 use wire::status::Status;
 
@@ -40,8 +40,8 @@ use crate::mutex::lock;
 /// The most segments of one payload. Each replica adds the time of one segment to a write, and each segment costs a
 /// request.
 const SEGMENTS: usize = 8;
-/// A session with this many writes in flight keeps the links busy without segments.
-const OVERLAPPING_WRITES: usize = 3;
+/// A session with this many writes in flight, to any heads, keeps the links busy without segments.
+const OVERLAPPING_WRITES: u64 = 3;
 /// The bytes in flight for each link of a route. Writes queue behind them while they hold their chunk locks.
 const WINDOW_BYTES: usize = 2 * MAX_IO_BYTES as usize;
 /// The most bytes that a head has pipelined but not applied. Further payloads are sent directly, because replicas would
@@ -55,25 +55,12 @@ const EXPIRY_PERIOD: Duration = Duration::from_secs(1);
 pub struct Pipeline {
     numbers: AtomicU64,
     ahead: Arc<Semaphore>,
-    /// Each large in-flight write holds a reference to its session's entry.
-    writes: Mutex<BTreeMap<SessionId, Arc<()>>>,
 }
 
 impl Default for Pipeline {
     fn default() -> Pipeline {
-        Pipeline {
-            numbers: AtomicU64::new(0),
-            ahead: Arc::new(Semaphore::new(AHEAD_BYTES)),
-            writes: Mutex::default(),
-        }
+        Pipeline { numbers: AtomicU64::new(0), ahead: Arc::new(Semaphore::new(AHEAD_BYTES)) }
     }
-}
-
-/// The value for `key`, which lives while any caller holds it.
-fn shared<K: Ord, V>(table: &Mutex<BTreeMap<K, Arc<V>>>, key: K, new: impl FnOnce() -> V) -> Arc<V> {
-    let mut table = lock(table);
-    table.retain(|_, value| Arc::strong_count(value) > 1);
-    table.entry(key).or_insert_with(|| Arc::new(new())).clone()
 }
 
 /// The flow-control window of each route, for all heads of one process. A slow replica delays only its own routes. Only
@@ -82,9 +69,12 @@ fn shared<K: Ord, V>(table: &Mutex<BTreeMap<K, Arc<V>>>, key: K, new: impl FnOnc
 pub struct Windows(Mutex<BTreeMap<Vec<Endpoint>, Arc<Semaphore>>>);
 
 impl Windows {
+    /// The window of a route. It lives while any caller holds it.
     fn along(&self, view: &ChainView, members: &[BrickId]) -> Arc<Semaphore> {
         let route = members.iter().filter_map(|replica| view.map.endpoint_of(*replica).copied()).collect();
-        shared(&self.0, route, || Semaphore::new(WINDOW_BYTES * members.len()))
+        let mut windows = lock(&self.0);
+        windows.retain(|_, window| Arc::strong_count(window) > 1);
+        windows.entry(route).or_insert_with(|| Arc::new(Semaphore::new(WINDOW_BYTES * members.len()))).clone()
     }
 }
 
@@ -94,7 +84,6 @@ pub struct Pipelined {
     feed: PipelinedPayload,
     members: Vec<BrickId>,
     _ahead: OwnedSemaphorePermit,
-    _write: Arc<()>,
 }
 
 impl Pipelined {
@@ -113,7 +102,12 @@ pub async fn send_ahead(
     payload: &mut Arriving,
 ) -> Option<Pipelined> {
     let BrickRequest::Write {
-        chain, key, writer, change: WriteOp::Write { .. } | WriteOp::Overlay(_), ..
+        chain,
+        key,
+        writer,
+        answered_below,
+        change: WriteOp::Write { .. } | WriteOp::Overlay(_),
+        ..
     } = call.request
     else {
         return None;
@@ -137,9 +131,8 @@ pub async fn send_ahead(
     let ahead = writes.pipeline.ahead.clone().try_acquire_many_owned(len as u32).ok()?;
     let number = writes.pipeline.numbers.fetch_add(1, Ordering::Relaxed);
     let feed = PipelinedPayload { head: (writes.cluster.id, writes.cluster.boot), number, len: len as u32 };
-    let write = shared(&writes.pipeline.writes, writer.session, || ());
-    // One reference is the table's.
-    let overlaps = Arc::strong_count(&write) > OVERLAPPING_WRITES;
+    // A session numbers its writes in order, and still waits for the write `answered_below`.
+    let overlaps = writer.seq.0.saturating_sub(answered_below.0) >= OVERLAPPING_WRITES - 1;
     let segments = segments(payload, if overlaps { len } else { segment_bytes }, further.is_empty());
     let window = windows.along(&view, &members);
     // If this is slow, the head probes the later replicas itself, at the same time as their predecessors do.
@@ -150,7 +143,7 @@ pub async fn send_ahead(
         _ = suspicions, if !further.is_empty() => return None,
     };
     members.truncate(reached.into());
-    Some(Pipelined { feed, members, _ahead: ahead, _write: write })
+    Some(Pipelined { feed, members, _ahead: ahead })
 }
 
 /// The segments of an arriving payload, with offsets. With `joined`, everything that has arrived forms one segment.

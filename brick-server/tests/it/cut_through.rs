@@ -45,6 +45,14 @@ struct HalfWrite {
 impl HalfWrite {
     /// Returns when most of that has come to the last member.
     async fn begin(cluster: &Cluster, last: u32) -> HalfWrite {
+        let enough = cluster.metrics(last).fed_bytes + 400_000;
+        let write = HalfWrite::after(cluster, 0).await;
+        until("the last member is fed", || async move { cluster.metrics(last).fed_bytes > enough }).await;
+        write
+    }
+
+    /// Starts the write, while its session waits for so many earlier ones.
+    async fn after(cluster: &Cluster, unanswered: u64) -> HalfWrite {
         let map = cluster.namespace.map();
         let head = map.endpoint_of(BrickId(0)).unwrap().address().unwrap();
         let valve = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -60,21 +68,20 @@ impl HalfWrite {
             };
             tokio::try_join!(there, copy(&mut from_head, &mut to_client))
         });
+        let writer = cluster.writer();
         let request = BrickRequest::Write {
             chain: cluster.chain(CHAIN),
             key: key(1, 0),
-            writer: cluster.writer(),
-            answered_below: CallSeq(0),
+            writer,
+            answered_below: CallSeq(writer.seq.0 - unanswered),
             change: WriteOp::Write { offset: 0 },
             below: Default::default(),
             follows: Default::default(),
         };
         let (net, call) = (cluster.net(Role::Client), BrickCall::new(BrickId(0), map.epoch, request));
-        let enough = cluster.metrics(last).fed_bytes + 400_000;
         let answer = tokio::spawn(async move {
             net.request::<BrickProtocol>(&through, &call, data(), Instant::now() + PATIENCE).await
         });
-        until("the last member is fed", || async move { cluster.metrics(last).fed_bytes > enough }).await;
         HalfWrite { go_on, answer }
     }
 
@@ -149,16 +156,18 @@ async fn a_write_is_judged_when_it_is_whole() {
     }
 }
 
-/// Two writes of a session stand halfway. A third one goes along the chain in one segment.
+/// The session's earlier writes have gone to other heads, as those of a striped file do.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_that_overlap_each_other_are_fed_whole() {
     let cluster = chain_of(3).await;
-    let _slow = [HalfWrite::begin(&cluster, 2).await, HalfWrite::begin(&cluster, 2).await];
-    let segments = cluster.metrics(2).fed_segments;
-    cluster.write(key(2, 0), 0, &data()).await;
-    assert!(cluster.read(2, key(2, 0), 0, MIB).await == data());
-    let last = cluster.metrics(2);
-    assert_eq!((last.fed_segments - segments, last.fed_forwards), (1, 1));
+    let _elsewhere = [cluster.writer(), cluster.writer()];
+    for (unanswered, segments) in [(1, 8), (2, 1)] {
+        let before = cluster.metrics(2).fed_segments;
+        HalfWrite::after(&cluster, unanswered).await.finish().await.unwrap();
+        assert_eq!(cluster.metrics(2).fed_segments - before, segments);
+    }
+    assert!(cluster.read(2, key(1, 0), 0, MIB).await == data());
+    assert_eq!(cluster.metrics(2).fed_forwards, 2);
 }
 
 /// Below 64 KiB the head sends to each member.
