@@ -64,7 +64,17 @@ impl Drop for Entry<'_> {
 
 impl Operations {
     /// Runs an operation under a name.
-    pub(crate) async fn run<T>(&self, what: &'static str, ino: Ino, work: impl Future<Output = T>) -> T {
+    pub(crate) fn run<T>(
+        &self,
+        what: &'static str,
+        ino: Ino,
+        work: impl Future<Output = T>,
+    ) -> impl Future<Output = T> {
+        // An operation's future has several KiB. Without the box, each wrapper here and in the callers would copy it.
+        self.track(what, ino, Box::pin(work))
+    }
+
+    async fn track<T>(&self, what: &'static str, ino: Ino, work: impl Future<Output = T>) -> T {
         let operation = Arc::new(Operation {
             what,
             ino,
