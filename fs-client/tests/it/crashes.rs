@@ -119,6 +119,28 @@ async fn closed_files_share_their_commits() {
     client.shutdown().await.unwrap();
 }
 
+#[tokio::test(start_paused = true)]
+async fn bricks_commit_a_stream_before_its_write_back() {
+    let cluster = start().await;
+    let config = ClientConfig { file_window_bytes: 3 * LEN, ..cluster.patient_config() };
+    let client = cluster.client_with(config).await;
+    let file = create(&client, "f").await;
+    let commits = || cluster.world.commits.load(Ordering::Relaxed);
+    let mut counts = Vec::new();
+    for offset in [0, LEN as u64] {
+        client.write_at(&file, offset, &pattern(1, LEN)).await.unwrap();
+        client.flush(&file).await.unwrap();
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        counts.push(commits());
+    }
+    // Only the second write takes the file past half of its window. Each brick then commits once.
+    assert!(matches!(counts[..], [0, 2..=3]), "{counts:?}");
+    assert_eq!(cluster.namespace.size_of(file.ino()), 0);
+    client.fsync(&file).await.unwrap();
+    assert!(cluster.durable(file.ino()) == pattern(1, LEN).repeat(2));
+    client.shutdown().await.unwrap();
+}
+
 /// Each brick is in two of the three chains, and the files of one chunk take the chains in turn.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hung_brick_delays_no_other_file() {

@@ -5,6 +5,7 @@
 //!    (`data_lost_by_a_restarted_brick_is_sent_again`, `fsync_waits_for_what_another_round_sends_again`).
 //! 2. The flush follows the commit (`no_size_or_mtime_is_stored_before_the_commit`).
 //! 3. A file waits only for the bricks that have its data (`a_hung_brick_delays_no_other_file`).
+//! 4. The bricks commit a stream between its write-backs too (`bricks_commit_a_stream_before_its_write_back`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +19,7 @@ use wire::status::FsError;
 use super::Files;
 use super::inode::{Inode, State};
 use crate::client::rpc::{Retry, Urgency};
-use crate::client::writeback::Barrier;
+use crate::client::writeback::{Barrier, Uncommitted};
 use crate::error::Error;
 
 /// Clients commit their writes within some seconds, and clocks differ.
@@ -108,6 +109,20 @@ impl Files {
         });
     }
 
+    /// Has the bricks commit what they have of a file, so that the commit of its next write-back is short. That commit
+    /// still decides what is durable.
+    pub(super) fn commit_ahead(&self, state: &mut State) {
+        let barrier = state.writeback.barrier();
+        let holders = state.begin_commit(&barrier).holders;
+        let rpc = self.rpc.clone();
+        self.rpc.runtime.spawn(async move {
+            let commits = rpc.commit(&holders, Urgency::Background, &mut rpc.retry()).await;
+            if let Some((brick, error)) = commits.failure() {
+                tracing::debug!(%brick, %error, "a brick commits with the next write-back");
+            }
+        });
+    }
+
     /// Has the bricks commit a file's writes so far. The size may stay unflushed.
     pub(crate) async fn commit_data(self: &Arc<Self>, inode: &Arc<Inode>) -> Result<(), Error> {
         let barrier = self.send(inode).await?;
@@ -151,7 +166,7 @@ impl Files {
         urgency: Urgency,
         retry: &mut Retry<'_>,
     ) -> Round {
-        let round = inode.state().writeback.uncommitted(barrier);
+        let round = inode.state().begin_commit(barrier);
         let commits = self.rpc.commit(&round.holders, urgency, retry).await;
         let is_durable = self.update(inode, |state| {
             state.writeback.committed(&round, |holders| commits.judge(holders));
@@ -223,6 +238,15 @@ impl Files {
             }
             self.rpc.sleep_unless_stopping(SEARCH_EVERY).await;
         }
+    }
+}
+
+impl State {
+    /// What the bricks are about to commit of the writes up to a barrier.
+    fn begin_commit(&mut self, barrier: &Barrier) -> Uncommitted {
+        self.upkeep.acknowledged_bytes = 0;
+        self.upkeep.streaming_since = None;
+        self.writeback.uncommitted(barrier)
     }
 }
 

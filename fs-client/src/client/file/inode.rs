@@ -52,6 +52,10 @@ pub(super) struct Upkeep {
     pub(super) seems_empty: bool,
     pub(super) unflushed_since: Option<Instant>,
     pub(super) unstable_since: Option<Instant>,
+    /// The bytes that the bricks have acknowledged since they were last asked to commit.
+    pub(super) acknowledged_bytes: u64,
+    /// Since when those bytes have been as many as a stream has.
+    pub(super) streaming_since: Option<Instant>,
     /// Its share of the client's window, and of the unstable bytes.
     pub(super) window: Share,
     pub(super) unstable_bytes: u64,

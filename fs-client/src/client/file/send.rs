@@ -183,6 +183,7 @@ impl Files {
         };
         self.update(inode, |state| {
             state.version += 1;
+            state.upkeep.acknowledged_bytes += if result.is_ok() { bytes } else { 0 };
             if let (true, Err(error)) = (state.writeback.landed(offset, outcome), result) {
                 tracing::error!(inode = %inode.ino, offset, bytes, %error, "written data is lost; its writers will get an error");
                 rpc.metrics.lost(bytes);

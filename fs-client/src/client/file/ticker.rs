@@ -10,6 +10,8 @@ use super::inode::{Inode, State};
 use crate::locked;
 
 const TICK: Duration = Duration::from_millis(200);
+/// A stream's bricks commit this often. A disk may take no write during a flush, and a long flush empties the link.
+const COMMIT_STREAMS_EVERY: Duration = Duration::from_millis(400);
 /// An operation is logged as hanging after so long.
 const HANGING: Duration = Duration::from_secs(10);
 
@@ -42,7 +44,11 @@ impl Files {
         let is_unstable =
             has_lasted(&mut upkeep.unstable_since, writeback.unstable_bytes() > 0, config.commit_age, now);
         let is_old = has_lasted(&mut upkeep.unflushed_since, writeback.is_unflushed(), config.flush_age, now);
-        if (is_old || is_unstable || writeback.lease.is_lost()) && !self.rpc.is_leaderless() {
+        let is_stream = upkeep.acknowledged_bytes > config.file_window_bytes as u64 / 2;
+        if has_lasted(&mut upkeep.streaming_since, is_stream, COMMIT_STREAMS_EVERY, now) {
+            self.commit_ahead(state);
+        }
+        if (is_old || is_unstable || state.writeback.lease.is_lost()) && !self.rpc.is_leaderless() {
             self.write_back_later(inode, state);
         }
     }
