@@ -198,7 +198,8 @@ impl Client {
 
     /// Runs an operation under the name by which [`Client::stuck`] lists it.
     fn run<T>(&self, what: &'static str, ino: Ino, work: impl Future<Output = T>) -> impl Future<Output = T> {
-        self.rpc().operations.run(what, ino, work)
+        // Each future that wraps another one doubles its size. Without the box, an `unlink` copies over 100 KB.
+        self.rpc().operations.run(what, ino, Box::pin(work))
     }
 
     /// Sends a request whose reply has no content.
