@@ -111,7 +111,9 @@ struct Inquiry<'a> {
     idle: Load,
     /// The jobs of which the pass has started a task.
     started: BTreeSet<JobId>,
-    findings: HashMap<Category<'a>, Finding<'a>>,
+    findings: Vec<Finding<'a>>,
+    /// The place of each in `findings`. A request is slow to hash, so a job is looked up once.
+    places: HashMap<Category<'a>, usize>,
     /// The queues in which an earlier job waits for resources.
     contested: BTreeSet<usize>,
     estimates: usize,
@@ -134,7 +136,8 @@ impl<'a> Inquiry<'a> {
             pass,
             opened,
             idle: Load::idle(cluster),
-            findings: HashMap::new(),
+            findings: Vec::new(),
+            places: HashMap::new(),
             contested: BTreeSet::new(),
             estimates: 0,
         }
@@ -147,13 +150,17 @@ impl<'a> Inquiry<'a> {
         if self.started.contains(&job.new.id) {
             return Waiting { start_ms: Some(world.now_ms), ..Waiting::because("None") };
         }
-        if !self.findings.contains_key(&category) && self.findings.len() < REQUESTS_MAX {
-            let finding = self.look_into(&job.new);
-            self.findings.insert(category, finding);
-        }
-        let Some(Finding { need, obstacle }) = self.findings.get(&category) else {
-            return Waiting::because("Priority");
+        let place = match self.places.get(&category).copied() {
+            Some(place) => place,
+            None if self.findings.len() >= REQUESTS_MAX => return Waiting::because("Priority"),
+            None => {
+                let finding = self.look_into(&job.new);
+                self.places.insert(category, self.findings.len());
+                self.findings.push(finding);
+                self.findings.len() - 1
+            }
         };
+        let Finding { need, obstacle } = &self.findings[place];
         // The limits count a job that waits for evicted runs as running.
         let is_arriving =
             job.preemptions > 0 && self.pass.reservations.iter().any(|own| own.job == job.new.id);

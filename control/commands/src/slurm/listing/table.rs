@@ -233,18 +233,37 @@ impl<'f, R> Order<'f, R> {
     }
 
     /// Equal rows keep their order.
-    pub fn sort(&self, rows: Vec<R>) -> Vec<R> {
-        // A row is large, so only the keys move.
-        let cells = |row: &R| self.fields().map(|field| (field.cell)(row)).collect();
-        let mut keyed: Vec<(Vec<Cell>, usize)> = rows.iter().map(cells).zip(0..).collect();
-        keyed.sort_by(|(one, _), (other, _)| {
-            let mut each = one.iter().zip(other).zip(&self.0).map(|((one, other), key)| {
+    pub fn sort(&self, mut rows: Vec<R>) -> Vec<R> {
+        // A row is large, so only its place moves during the sort, and the rows get no second vector.
+        let width = self.0.len();
+        let mut cells: Vec<Cell> = Vec::with_capacity(rows.len() * width);
+        for row in &rows {
+            cells.extend(self.fields().map(|field| (field.cell)(row)));
+        }
+        let cells_of = |place: usize| cells[place * width..][..width].iter();
+        let mut places = Vec::from_iter(0..rows.len());
+        places.sort_by(|one, other| {
+            let mut each = cells_of(*one).zip(cells_of(*other)).zip(&self.0).map(|((one, other), key)| {
                 if key.is_descending { other.compare(one) } else { one.compare(other) }
             });
             each.find(|order| order.is_ne()).unwrap_or(Ordering::Equal)
         });
-        let mut rows: Vec<Option<R>> = rows.into_iter().map(Some).collect();
-        keyed.into_iter().filter_map(|(_, place)| rows[place].take()).collect()
+        rearrange(&mut rows, places);
+        rows
+    }
+}
+
+/// Moves the item at `sources[N]` to the place N, for each N.
+fn rearrange<T>(items: &mut [T], mut sources: Vec<usize>) {
+    for start in 0..items.len() {
+        // This follows one cycle. A place that has its item becomes its own source.
+        let mut place = start;
+        while sources[place] != start {
+            let source = std::mem::replace(&mut sources[place], place);
+            items.swap(place, source);
+            place = source;
+        }
+        sources[place] = place;
     }
 }
 
@@ -259,6 +278,17 @@ mod tests {
     use super::*;
 
     type Row = (u32, &'static str);
+
+    #[test]
+    fn every_permutation_is_carried_out() {
+        let lists =
+            (0..5usize.pow(5)).map(|code| Vec::from_iter((0..5).map(|digit| code / 5usize.pow(digit) % 5)));
+        for sources in lists.filter(|list| (0..5).all(|place| list.contains(&place))) {
+            let mut items = Vec::from_iter(0..5usize);
+            rearrange(&mut items, sources.clone());
+            assert_eq!(items, sources);
+        }
+    }
 
     fn fields() -> [Field<Row>; 2] {
         let field = Field::<Row>::new;
