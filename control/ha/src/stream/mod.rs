@@ -19,6 +19,7 @@ pub mod relay;
 pub mod tasks;
 pub mod terminal;
 mod tie;
+mod wakeup;
 pub mod x11;
 
 use std::collections::VecDeque;
@@ -114,10 +115,14 @@ impl Stream {
     pub fn receiver(&self) -> Receiver {
         let mut watch = Watch::new(Stop::new());
         watch.add(&self.paths.dir, (), Interest::Everything);
+        let wakeups = wakeup::Listener::bind(&self.paths.dir, self.paths.own)
+            .inspect_err(|error| tracing::debug!(%error, "only the watch reports the peer's frames"))
+            .ok();
         let (paths, frames) = (self.paths.clone(), VecDeque::new());
         Receiver {
             paths,
             watch,
+            wakeups,
             segment: 0,
             offset: 0,
             frames,
@@ -173,6 +178,7 @@ impl Sender {
                 File::options().append(true).create(true).mode(0o600).open(&path).at("open", &path)?;
             file.write_all(&bytes).and_then(|()| Ok(nix::unistd::close(file)?)).at("write", &path)?;
             self.length += bytes.len() as u64;
+            let _the_watch_reports_it_too = wakeup::send(&self.paths.dir, self.paths.peer);
         }
         Ok(())
     }
@@ -207,6 +213,7 @@ pub enum Received {
 pub struct Receiver {
     paths: Paths,
     watch: Watch<()>,
+    wakeups: Option<wakeup::Listener>,
     segment: u64,
     offset: u64,
     frames: VecDeque<Frame>,
@@ -233,7 +240,10 @@ impl Receiver {
             Some(frame) => Ok(Received::Frame(frame)),
             None if self.is_over => Ok(Received::End),
             None => {
-                let (changes, peer) = (self.watch.wait(POLL_EVERY, &[]), self.paths.peer);
+                let wakeups = self.wakeups.as_ref().map(wakeup::Listener::fd);
+                let changes = self.watch.wait(POLL_EVERY, wakeups.as_slice());
+                self.wakeups.iter().for_each(wakeup::Listener::clear);
+                let peer = self.paths.peer;
                 self.checked.take_if(|_| peer == "client" && changes.touches_name(&(), |name| name == peer));
                 Ok(Received::Nothing)
             }
@@ -288,6 +298,34 @@ mod tests {
             assert!(disk::names(&client.paths.dir).unwrap().len() as u64 <= WINDOW + 3);
         }
         writer.join().unwrap().unwrap();
+    }
+
+    #[test]
+    fn a_frame_wakes_the_peer_on_the_same_host() {
+        use rustix::event::{PollFd, PollFlags, Timespec};
+        let is_woken = |receiver: &Receiver| {
+            let socket = PollFd::from_borrowed_fd(receiver.wakeups.as_ref().unwrap().fd(), PollFlags::IN);
+            rustix::event::poll(&mut [socket], Some(&Timespec { tv_sec: 0, tv_nsec: 0 })) == Ok(1)
+        };
+        let streams = tempfile::tempdir().unwrap();
+        let name = disk::unique();
+        let (client, _) = Stream::create(streams.path(), &name, Start::default()).unwrap();
+        let (_server, mut sender) = Stream::accept(streams.path(), &name).unwrap();
+        let mut receiver = client.receiver();
+        assert!(!is_woken(&receiver));
+        // More frames than the socket holds, and a second receiver, which gets no socket.
+        let mut second = client.receiver();
+        for number in 0..1000 {
+            sender.send(&Frame::Exit(number)).unwrap();
+        }
+        assert!(is_woken(&receiver));
+        for number in 0..1000 {
+            assert_eq!(next(&mut receiver), Received::Frame(Frame::Exit(number)));
+            assert_eq!(next(&mut second), Received::Frame(Frame::Exit(number)));
+        }
+        let is_cleared =
+            (0..1000).any(|_| receiver.receive().unwrap() == Received::Nothing && !is_woken(&receiver));
+        assert!(is_cleared);
     }
 
     #[test]
