@@ -198,8 +198,7 @@ impl Client {
 
     /// Runs an operation under the name by which [`Client::stuck`] lists it.
     fn run<T>(&self, what: &'static str, ino: Ino, work: impl Future<Output = T>) -> impl Future<Output = T> {
-        // Each future that wraps another one doubles its size. Without the box, an `unlink` copies over 100 KB.
-        self.rpc().operations.run(what, ino, Box::pin(work))
+        self.rpc().operations.run(what, ino, work)
     }
 
     /// Sends a request whose reply has no content.
