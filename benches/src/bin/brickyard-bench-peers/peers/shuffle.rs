@@ -30,19 +30,24 @@ pub fn run(bench: &mut Bench) -> Result<()> {
     let data = DataSet { files: bench.scale.shuffle_files, template: seed::bytes(SEED, 0, FILE_BYTES) };
     bench.without_model_delays(|bench| {
         data.create(bench)?;
-        bench.drop_caches()
+        drop_all_caches(bench)
     })?;
     pass(bench, &data, "shuffle-cold")?;
 
-    bench.without_model_delays(|bench| {
-        bench.system.drop_server_caches()?;
-        bench.drop_caches()
-    })?;
+    bench.without_model_delays(drop_all_caches)?;
     let mut warm = Command::new(binary()?);
     warm.arg("warm").arg(bench.path(0, ROOT));
     let (_, step) = bench.time(|| output_of(&mut warm))?;
     bench.record("shuffle-warm", step.elapsed.as_secs_f64(), Some(step.cost.per(data.files as f64)))?;
     pass(bench, &data, "shuffle-after-warm")
+}
+
+/// The servers may have the files in memory, both after the writes and after a pass.
+fn drop_all_caches(bench: &mut Bench) -> Result<()> {
+    // The unmount flushes all writes first. The restarted servers then fill the page cache again.
+    bench.drop_caches()?;
+    bench.system.drop_server_caches()?;
+    bench.drop_caches()
 }
 
 /// Reads and verifies files until all are read or [`PASS_LIMIT`] has passed, and records their rate.
