@@ -62,7 +62,7 @@ struct Cli {
 }
 
 #[derive(Debug, Subcommand)]
-#[expect(clippy::large_enum_variant, reason = "a process has one")]
+#[allow(clippy::large_enum_variant, reason = "a process has one")]
 enum Command {
     /// Create a cluster, with this host as its first server
     ///

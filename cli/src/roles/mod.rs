@@ -14,7 +14,7 @@ use crate::connect::address::listen_address;
 
 /// A parsed command that [`crate::run`] hands back to the program.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "a process has one")]
+#[allow(clippy::large_enum_variant, reason = "a process has one")]
 pub enum Launch {
     /// `brickyard up`.
     Up(up::UpOptions),

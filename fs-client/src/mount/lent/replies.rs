@@ -83,8 +83,8 @@ impl Offer<'_> {
         };
         let takes = |cover: Cover| {
             let end = of_target.map_or(cover.until, |other| other.until.min(cover.until));
-            // Programs walk through the directories that they fill.
-            let is_on_path = cover.is_delegation && matches!(target, Target::Directory(_));
+            // Programs walk through directories whose other entries change.
+            let is_on_path = matches!(target, Target::Directory(_));
             if now + LOAN_MARGIN < end && (is_on_path || is_quiet(&cover)) {
                 let (mut shard, loan) = (lent.shard(dir), Loan { target, until: end });
                 let is_lent = lent.is_lending() && shard.directories.entry(dir).or_default().lend(name, loan);
