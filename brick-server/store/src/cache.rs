@@ -7,6 +7,7 @@
 //!    finds corrupt (`cache_never_returns_overwritten_freed_or_corrupt_blocks`).
 //! 2. A copy that fails its checksum is a miss (`damaged_copy_is_a_miss`).
 //! 3. Blocks that are read once do not evict blocks that are read repeatedly (`one_pass_keeps_the_hot_blocks`).
+//! 4. A long pass over one file copies only samples, until a second reader hits one (`long_pass_is_only_sampled`).
 
 use std::io;
 use std::sync::Mutex;
@@ -14,6 +15,7 @@ use std::sync::Mutex;
 use memmap2::{Advice, MmapMut};
 use quick_cache::unsync::Cache;
 use quick_cache::{DefaultHashBuilder, Lifecycle, OptionsBuilder, UnitWeighter};
+use wire::id::Ino;
 
 use crate::checksum;
 use crate::disk::BLOCK;
@@ -22,6 +24,25 @@ use crate::mutex::lock;
 
 /// The share of the cache that one pass cannot evict. New blocks wait in the rest for their second reader.
 const PROTECTED_SHARE: f64 = 0.75;
+/// The most files whose misses are counted.
+const COUNTED_FILES: usize = 1024;
+/// The distance between the samples of a long pass, in blocks.
+const SAMPLE_EVERY: u64 = 64;
+
+/// Which missed blocks of a read enter the cache.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Admission {
+    All,
+    /// The file's misses since its last hit fill the unprotected share. More copies would only replace those, and slow the
+    /// stream.
+    Samples,
+}
+
+impl Admission {
+    pub fn includes(self, position: u64) -> bool {
+        self == Admission::All || position.is_multiple_of(SAMPLE_EVERY)
+    }
+}
 
 /// The default size: 256 MiB, and at most 1/128 of the memory, because a host may have dozens of bricks.
 pub fn default_bytes() -> u64 {
@@ -50,6 +71,8 @@ struct Frames {
     by_position: Cache<u64, usize, UnitWeighter, DefaultHashBuilder, Evictions>,
     /// Never empty: `memory` has one frame more than `by_position` holds.
     free: Vec<usize>,
+    /// The blocks that each file has missed since its last hit.
+    misses: Cache<Ino, u64>,
 }
 
 impl Frames {
@@ -68,6 +91,7 @@ impl Frames {
             memory,
             by_position: Cache::with_options(options, UnitWeighter, DefaultHashBuilder::default(), Evictions),
             free: (0..=blocks).rev().map(|number| number * BLOCK).collect(),
+            misses: Cache::new(COUNTED_FILES),
         })
     }
 }
@@ -98,6 +122,15 @@ impl ReadCache {
             self.forget(slot.position);
         }
         is_intact
+    }
+
+    /// Counts the hits and misses of one read of a file, in blocks.
+    pub fn count_read(&self, file: Ino, hits: u64, misses: u64) -> Admission {
+        let Some(mut frames) = self.0.as_ref().map(lock) else { return Admission::Samples };
+        let earlier = frames.misses.get(&file).filter(|_| hits == 0).map_or(0, |misses| *misses);
+        frames.misses.insert(file, earlier + misses);
+        let unprotected = frames.by_position.capacity() as f64 * (1.0 - PROTECTED_SHARE);
+        if (earlier as f64) < unprotected { Admission::All } else { Admission::Samples }
     }
 
     /// Keeps a copy of a verified block. The caller must keep the block from being freed meanwhile.

@@ -17,6 +17,7 @@ use wire::id::ChunkVersion;
 
 use super::layers::{bits_in, cover_in, groups_with};
 use super::{Engine, slots_in};
+use crate::cache::Admission;
 use crate::chunk_store::{Lookup, PlannedRead};
 use crate::counters::add;
 use crate::disk::aligned::Aligned;
@@ -63,13 +64,18 @@ impl Span {
     }
 }
 
+/// The blocks of a read that the cache lacks.
+struct Missed {
+    runs: Vec<Piece>,
+    admission: Admission,
+}
+
 /// What [`Engine::finish`] needs to know of a planned read.
 struct Plan {
     span: Span,
     /// The slots that are not verified yet.
     slots: Vec<Option<Slot>>,
-    /// The runs that the cache lacks.
-    missed: Vec<Piece>,
+    missed: Missed,
     stripe: usize,
     /// The stripe's count of changes at the lookup.
     changes: u64,
@@ -117,8 +123,8 @@ impl<D: Disk, I: Index> Engine<D, I> {
         let corrupt = match source {
             Source::Disk => self.read_slots(&slots, &mut bytes)?,
             Source::CacheFirst => {
-                let missed = self.fill_from_cache(&mut slots, &mut bytes);
-                self.read_runs(missed.clone(), &mut bytes)?;
+                let missed = self.fill_from_cache(key, &mut slots, &mut bytes);
+                self.read_runs(missed.runs.clone(), &mut bytes)?;
                 self.verify_and_cache(&slots, &missed, &bytes)
             }
         };
@@ -132,32 +138,39 @@ impl<D: Disk, I: Index> Engine<D, I> {
 
     /// Like [`Engine::fill_from_memory`], and takes blocks from the read cache too. It clears their slots, because the
     /// cache has verified them.
-    fn fill_from_cache(&self, slots: &mut [Option<Slot>], into: &mut [u8]) -> Vec<Piece> {
-        let mut missed: Vec<Piece> = Vec::new();
+    fn fill_from_cache(&self, key: ChunkKey, slots: &mut [Option<Slot>], into: &mut [u8]) -> Missed {
+        let mut runs: Vec<Piece> = Vec::new();
+        let mut hits = 0;
+        let mut misses = 0;
         for (offset, here) in blocks_of(&self.fill_from_memory(slots, into)) {
             let slot = &mut slots[here.start / BLOCK];
             if slot.take_if(|slot| self.cache.get(*slot, &mut into[here.clone()])).is_some() {
-                add(&self.counters.cache_hits, 1);
+                hits += 1;
                 continue;
             }
-            add(&self.counters.cache_misses, 1);
-            match missed.last_mut() {
+            misses += 1;
+            match runs.last_mut() {
                 Some((start, run)) if run.end == here.start && *start + run.len() as u64 == offset => {
                     run.end = here.end;
                 }
-                _ => missed.push((offset, here)),
+                _ => runs.push((offset, here)),
             }
         }
-        missed
+        add(&self.counters.cache_hits, hits);
+        add(&self.counters.cache_misses, misses);
+        Missed { runs, admission: self.cache.count_read(key.ino, hits, misses) }
     }
 
     /// Returns the indices of the corrupt slots. If there are none, the cache gets the missed runs. The caller holds the
     /// chunk's stripe.
-    fn verify_and_cache(&self, slots: &[Option<Slot>], missed: &[Piece], bytes: &[u8]) -> Vec<usize> {
+    fn verify_and_cache(&self, slots: &[Option<Slot>], missed: &Missed, bytes: &[u8]) -> Vec<usize> {
         let corrupt = self.corrupt_slots(slots, bytes);
         if corrupt.is_empty() {
-            for (offset, here) in blocks_of(missed) {
-                self.cache.insert(offset / BLOCK as u64, &bytes[here]);
+            for (offset, here) in blocks_of(&missed.runs) {
+                let position = offset / BLOCK as u64;
+                if missed.admission.includes(position) {
+                    self.cache.insert(position, &bytes[here]);
+                }
             }
         }
         corrupt
@@ -183,9 +196,9 @@ impl<D: Disk, I: Index> Engine<D, I> {
         };
         let mut slots = slots_in(span.blocks.clone(), group).ok()?;
         let mut buffer = Aligned::any(slots.len() * BLOCK);
-        let missed = self.fill_from_cache(&mut slots, &mut buffer);
-        let transfers = self.disk.locate(&missed)?;
-        add(&self.counters.read_bytes, missed.iter().map(|(_, range)| range.len() as u64).sum());
+        let missed = self.fill_from_cache(key, &mut slots, &mut buffer);
+        let transfers = self.disk.locate(&missed.runs)?;
+        add(&self.counters.read_bytes, missed.runs.iter().map(|(_, range)| range.len() as u64).sum());
         Some(PlannedRead { buffer, transfers, plan: Box::new(Plan { span, slots, missed, stripe, changes }) })
     }
 

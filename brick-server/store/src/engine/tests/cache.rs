@@ -121,6 +121,26 @@ fn only_missing_blocks_are_read_from_the_disk() {
     assert_eq!([after.cache_hits, after.cache_misses, after.cache_bytes], [5 + 6, 20, data.len() as u64]);
 }
 
+/// The cache has 1,024 blocks, and the file 768.
+#[test]
+fn long_pass_is_only_sampled() {
+    const STEP: u32 = 64 * BLOCK_BYTES;
+    let store = try_open(&machine(), Limits { read_cache_bytes: 4 << 20, ..LIMITS }).unwrap();
+    let data = Random(1).bytes(STEP as usize);
+    let cached_after = |chunk: ChunkKey, steps: std::ops::Range<u32>| {
+        steps.for_each(|step| assert!(store.read_cached(chunk, step * STEP, STEP).unwrap().data == data));
+        store.cache.positions().len()
+    };
+    for step in 0..12 {
+        write(&store, key(0), step * STEP, &data).unwrap();
+    }
+    write(&store, key(3), 0, &data).unwrap();
+    let sampled = cached_after(key(0), 0..12);
+    assert!((257..280).contains(&sampled), "{sampled}");
+    assert_eq!(cached_after(key(3), 0..1), sampled + 64, "another file is cached whole");
+    assert_eq!(cached_after(key(0), 4..12), 768 + 64, "the second reader starts among the samples");
+}
+
 #[test]
 fn cache_of_no_bytes_is_off() {
     let store = try_open(&machine(), Limits { small_bytes: 0, read_cache_bytes: 0, ..LIMITS }).unwrap();
