@@ -2,6 +2,8 @@
 //!
 //! 1. A piece is used only in the version of the content that it was requested in (`reads_ahead_never_show_old_bytes`).
 //! 2. It is in proportion to what was read in order, in however small steps (`a_glance_reads_little_ahead`).
+//! 3. A reader that skips most bytes is not sequential until it has read [`SLACK_BYTES`]
+//!    (`page_faults_in_a_library_read_nothing_ahead`).
 
 mod files;
 mod stream;
@@ -73,6 +75,8 @@ pub(crate) struct Readahead {
     streak: u32,
     /// Of the reads in that streak.
     streak_bytes: u64,
+    /// Where that streak began.
+    start: u64,
     pub(crate) slots: BTreeMap<u64, Slot>,
 }
 
@@ -112,6 +116,7 @@ impl Readahead {
         if !near || (self.streak == 0 && offset != self.next) {
             self.streak = u32::from(offset == 0);
             self.streak_bytes = len;
+            self.start = offset;
             self.next = end;
             self.clear();
             return 0..0;
@@ -122,7 +127,8 @@ impl Readahead {
         let passed = self.next.saturating_sub(SLACK_BYTES) / PIECE_BYTES;
         self.slots.retain(|piece, _| *piece >= passed);
         let most = most.min(self.streak_bytes.saturating_mul(AHEAD_A_BYTE));
-        if self.streak < STREAK || self.streak_bytes < LEAST_BYTES {
+        let skips = self.streak_bytes < SLACK_BYTES.min((self.next - self.start) / 4 * 3);
+        if self.streak < STREAK || self.streak_bytes < LEAST_BYTES || skips {
             return 0..0;
         }
         let ahead = (len.max(LEAST_BYTES) << (self.streak - STREAK).min(8)).min(most);
@@ -196,6 +202,24 @@ mod tests {
         let mut note = |nth: u64| ahead.note(nth * 4096, 4096, 1000 * MIB, 32 * MIB).end;
         assert_eq!((0..50).map(&mut note).max(), Some(0));
         assert_eq!((50..256).map(&mut note).max(), Some(9));
+    }
+
+    /// The kernel's reads around the page faults in one of NumPy's libraries, in KiB.
+    #[test]
+    fn page_faults_in_a_library_read_nothing_ahead() {
+        let mut ahead = Readahead::default();
+        let offsets = [0, 9368, 9888, 16, 512, 3148, 2008, 7944, 7680, 1984, 2724, 1652, 1360, 7212];
+        let lens = [16, 512, 276, 496, 512, 512, 512, 512, 264, 24, 424, 332, 292, 468];
+        for (offset, len) in offsets.into_iter().zip(lens) {
+            assert!(ahead.note(offset << 10, len << 10, 10 * MIB, 32 * MIB).is_empty(), "at {offset}");
+        }
+    }
+
+    #[test]
+    fn a_long_reader_may_skip() {
+        let mut ahead = Readahead::default();
+        let first = (0..20).find(|nth| !ahead.note(nth * 2 * MIB, MIB, 1000 * MIB, 32 * MIB).is_empty());
+        assert_eq!(first, Some(7));
     }
 
     /// A shell reads a page for each line, and goes back to the end of that.
