@@ -345,8 +345,7 @@ async fn read_requests<R: AsyncRead + Unpin>(
         if head.payload_bytes < CUT_THROUGH_BYTES {
             let request = read_body(&mut reader, &head, alive).await?;
             let work = shared.begin(&peer);
-            // Without the box, the runtime would copy this future eight times.
-            let run = Box::pin(async move { service.run(peer, request).await });
+            let run = async move { service.run(peer, request).await };
             tokio::spawn(answer(head.call, work, run, replies, share));
         } else {
             let header = read_header(&mut reader, head.header_bytes, alive).await?;

@@ -3,7 +3,6 @@
 //! 1. The move is an ordinary write that keeps the header, so a crash leaves the old or the new blocks, and no peer
 //!    notices it (`defragmenting_keeps_content_and_version`).
 
-use bytes::Bytes;
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_IO_BYTES};
 
 use super::Engine;
@@ -54,7 +53,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
             return Ok(0);
         }
         let mut moved = Blocks::default();
-        self.place_blocks(0, Bytes::from_owner(bytes), reservation.runs(), false, &mut moved)?;
+        self.place_blocks(0, bytes, reservation.runs(), false, &mut moved)?;
         // The window may have holes.
         for (new, (block, _)) in moved.slots.iter_mut().zip(&window) {
             new.0 = *block;

@@ -94,12 +94,18 @@ impl<D: Disk, I: Index> Engine<D, I> {
         let first = offset / BLOCK_U32;
         let last = (end - 1) / BLOCK_U32;
         let count = last - first + 1;
+        let mut bytes = Aligned::any(count as usize * BLOCK);
+        // Partly covered blocks need their old bytes.
+        if !offset.is_multiple_of(BLOCK_U32) {
+            bytes[..BLOCK].copy_from_slice(&self.block_or_zeros(key, base, first)?);
+        }
+        if !end.is_multiple_of(BLOCK_U32) && (last > first || offset.is_multiple_of(BLOCK_U32)) {
+            let at = (count as usize - 1) * BLOCK;
+            bytes[at..].copy_from_slice(&self.block_or_zeros(key, base, last)?);
+        }
+        let inside = (offset - first * BLOCK_U32) as usize;
+        bytes[inside..inside + data.len()].copy_from_slice(data);
         let small = (data.len() as u64) < u64::from(self.limits.small_bytes);
-        let bytes = if small && offset.is_multiple_of(BLOCK_U32) && end.is_multiple_of(BLOCK_U32) {
-            Bytes::copy_from_slice(data)
-        } else {
-            Bytes::from_owner(self.whole_blocks(key, base, offset, data)?)
-        };
         let fit = if small { Fit::Next } else { Fit::Best };
         let reservation = match self.reserve(count.into(), Need::Data, fit) {
             Err(StoreError::NoSpace) if self.owns_all(key, first, last)? => {
@@ -113,31 +119,6 @@ impl<D: Disk, I: Index> Engine<D, I> {
         Ok(Edit { key, base, end, blocks, reservation })
     }
 
-    /// The blocks that a write touches. Partly covered blocks keep the rest of their old bytes.
-    fn whole_blocks(
-        &self,
-        key: ChunkKey,
-        base: ChunkVersion,
-        offset: u32,
-        data: &[u8],
-    ) -> Result<Aligned, StoreError> {
-        let end = offset + data.len() as u32;
-        let first = offset / BLOCK_U32;
-        let last = (end - 1) / BLOCK_U32;
-        let count = last - first + 1;
-        let mut bytes = Aligned::any(count as usize * BLOCK);
-        if !offset.is_multiple_of(BLOCK_U32) {
-            bytes[..BLOCK].copy_from_slice(&self.block_or_zeros(key, base, first)?);
-        }
-        if !end.is_multiple_of(BLOCK_U32) && (last > first || offset.is_multiple_of(BLOCK_U32)) {
-            let at = (count as usize - 1) * BLOCK;
-            bytes[at..].copy_from_slice(&self.block_or_zeros(key, base, last)?);
-        }
-        let inside = (offset - first * BLOCK_U32) as usize;
-        bytes[inside..inside + data.len()].copy_from_slice(data);
-        Ok(bytes)
-    }
-
     /// Whether each of these blocks is allocated and unshared, so that overwriting it frees a block.
     fn owns_all(&self, key: ChunkKey, first: u32, last: u32) -> Result<bool, StoreError> {
         let slots = self.slots(key, first, last)?;
@@ -146,11 +127,11 @@ impl<D: Disk, I: Index> Engine<D, I> {
     }
 
     /// Assigns the positions in `runs` to the blocks from `first` on. It defers a small write, and writes a large one
-    /// at once. Only a large write needs [`Aligned`] memory, because a commit copies the deferred blocks.
+    /// at once.
     pub(super) fn place_blocks(
         &self,
         first: u32,
-        bytes: Bytes,
+        bytes: Aligned,
         runs: &[Run],
         small: bool,
         blocks: &mut Blocks,
@@ -161,6 +142,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         }
         blocks.written_bytes += bytes.len() as u64;
         if small {
+            let bytes = Bytes::from_owner(bytes);
             let new = &blocks.slots[blocks.slots.len() - bytes.len() / BLOCK..];
             for (at, slot) in new.iter().enumerate() {
                 let position = slot.1.map_or(0, |slot| slot.position);
@@ -189,7 +171,6 @@ impl<D: Disk, I: Index> Engine<D, I> {
         blocks: &mut Blocks,
     ) -> Result<Reservation, StoreError> {
         let reservation = self.reserve(1, need, Fit::Next)?;
-        let bytes = Bytes::from_owner(bytes);
         self.place_blocks(block, bytes, reservation.runs(), self.limits.small_bytes > 0, blocks)?;
         Ok(reservation)
     }

@@ -7,7 +7,6 @@
 
 use std::collections::BTreeSet;
 
-use bytes::Bytes;
 use wire::brick::{Extent, LostBlock, Mask};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_CHUNK_BYTES, MAX_IO_BYTES};
 use wire::id::{ChainId, ChunkVersion};
@@ -99,13 +98,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
             if small { Fit::Next } else { Fit::Best },
         )?;
         let mut new = Blocks::default();
-        self.place_blocks(
-            offset / BLOCK_BYTES,
-            Bytes::from_owner(bytes),
-            reservation.runs(),
-            small,
-            &mut new,
-        )?;
+        self.place_blocks(offset / BLOCK_BYTES, bytes, reservation.runs(), small, &mut new)?;
         for (block, slot) in new.slots.iter().filter_map(|&(block, slot)| Some((block, slot?))) {
             parts.count(block, slot.checksum);
         }
