@@ -76,6 +76,9 @@ impl<D: Disk, I: Index> Engine<D, I> {
             let deferred = lock(&self.deferred);
             generation.fresh.keys().filter_map(|&p| Some((p, deferred.get_unstable(p)?))).collect()
         };
+        if !open.is_empty() {
+            self.grow_ahead()?;
+        }
         let few = (open.len() * BLOCK) as u64 <= self.limits.journal_data_bytes;
         let inline = few && !generation.direct;
         if !inline {

@@ -127,8 +127,21 @@ impl<D: Disk, I: Index> Engine<D, I> {
 
     /// Whether the next writes find free blocks without growing the data files.
     pub(super) fn is_far_from_growing(&self) -> bool {
-        let least = SHRINK_BLOCKS + self.spare_blocks() + self.spare_blocks() / 4;
-        self.blocks.try_lock().is_ok_and(|blocks| blocks.free.free_blocks() > least)
+        self.blocks.try_lock().is_ok_and(|blocks| self.has_margin(&blocks.free))
+    }
+
+    fn has_margin(&self, free: &Allocator) -> bool {
+        free.free_blocks() > SHRINK_BLOCKS + self.spare_blocks() + self.spare_blocks() / 4
+    }
+
+    /// Grows the data files if the next writes may have to. Overwrites give back as many blocks as they take, so they
+    /// could stay that close for ever, and each would need a disk thread.
+    pub(super) fn grow_ahead(&self) -> Result<(), StoreError> {
+        let mut blocks = lock(&self.blocks);
+        if self.has_margin(&blocks.free) {
+            return Ok(());
+        }
+        self.grow(&mut blocks.free, (self.limits.grow_bytes / BLOCK as u64).max(1))
     }
 
     pub(super) fn has_free(&self, bytes: u64) -> bool {

@@ -246,3 +246,15 @@ fn a_write_is_in_memory_only_if_it_needs_no_disk() {
     let _reader = store.read_lock(key(0));
     assert!(!store.is_in_memory(key(0), 4096..8192));
 }
+
+/// The fills cover one step of growth, and so every distance from the next one.
+#[test]
+fn overwrites_stay_in_memory_at_any_fill() {
+    for blocks in (16..16 + LIMITS.grow_bytes as usize / BLOCK).step_by(8) {
+        let store = open(&machine());
+        write(&store, key(0), 0, &vec![1; blocks * BLOCK]).unwrap();
+        write(&store, key(0), 0, &[2; BLOCK]).unwrap();
+        store.commit().unwrap();
+        assert!(store.is_in_memory(key(0), 0..BLOCK as u32), "{blocks} blocks");
+    }
+}
