@@ -44,6 +44,8 @@ const MAX_BYTES: u64 = 512 << 20;
 const MIN_SLOT_BYTES: u64 = 16 << 10;
 /// The most files, and the most directories, whose reads are remembered.
 const MAX_REMEMBERED: usize = 1 << 16;
+/// The kernel has dropped most pages if so many files are read again within twice as many opens.
+const REREADS_AFTER_DROP: u64 = 16;
 /// Reads that are further apart are unrelated. A file that a program has begun to read is dropped after this time.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 /// A file that no program has read is dropped after this time.
@@ -94,6 +96,24 @@ struct Begun {
     at: Instant,
 }
 
+/// The latest reads of files that the kernel has had before.
+#[derive(Debug, Default)]
+struct Rereads {
+    first_handle: u64,
+    count: u64,
+}
+
+impl Rereads {
+    /// Counts one. Returns whether the kernel has dropped the pages of most files.
+    fn add(&mut self, handle: u64) -> bool {
+        if handle.abs_diff(self.first_handle) > 2 * REREADS_AFTER_DROP {
+            *self = Self { first_handle: handle, count: 0 };
+        }
+        self.count += 1;
+        self.count == REREADS_AFTER_DROP
+    }
+}
+
 /// Reads of files that follow each other without a long pause.
 #[derive(Debug, Default)]
 struct Run {
@@ -113,6 +133,7 @@ pub(crate) struct NextFiles {
     free_bytes: u64,
     in_flight: Arc<Semaphore>,
     begun: HashMap<Ino, Begun>,
+    rereads: Rereads,
     last_begun_at: Instant,
     run: Run,
     /// The files that have expired unused, less those that were used since.
@@ -132,26 +153,26 @@ impl NextFiles {
             free_bytes,
             in_flight: Arc::new(Semaphore::new(MAX_WINDOW)),
             begun: HashMap::new(),
+            rereads: Rereads::default(),
             last_begun_at: Instant::now(),
             run: Run::default(),
             waste: 0,
         }
     }
 
-    /// Notes that a program begins to read a file. Returns whether its neighbours may be read ahead.
-    pub(crate) fn begin(&mut self, dir: Ino, file: Leased) -> bool {
+    /// Notes that a program begins to read a file. Returns whether its neighbours may be read ahead. Handles are
+    /// numbered in the order of their opens.
+    pub(crate) fn begin(&mut self, dir: Ino, file: Leased, handle: u64) -> bool {
         let now = Instant::now();
-        match self.begun.get(&file.ino).filter(|begun| begun.stamp == file.stamp) {
-            Some(begun) if now < begun.at + MAX_PAUSE => return false,
-            // The kernel has dropped the pages of this file, and so probably those of the others.
-            Some(_) => self.begun.clear(),
-            None => {}
+        let earlier = self.begun.get(&file.ino).filter(|begun| begun.stamp == file.stamp);
+        if earlier.is_some_and(|begun| now < begun.at + MAX_PAUSE) {
+            return false;
+        }
+        if (earlier.is_some() && self.rereads.add(handle)) || self.begun.len() >= MAX_REMEMBERED {
+            self.begun.clear();
         }
         if now >= self.last_begun_at + MAX_PAUSE || self.run.dirs.len() >= MAX_REMEMBERED {
             self.run = Run::default();
-        }
-        if self.begun.len() >= MAX_REMEMBERED {
-            self.begun.clear();
         }
         self.begun.insert(file.ino, Begun { stamp: file.stamp, at: now });
         self.last_begun_at = now;
@@ -244,12 +265,13 @@ mod tests {
         used: usize,
     }
 
-    /// Begins to read a file in directories of `per_dir` files, and returns the reads that this starts.
+    /// Begins to read a file in directories of `per_dir` files, and returns the reads that this starts. The number of
+    /// the file is also that of its handle.
     fn begin(next: &mut NextFiles, per_dir: u64, file: u64) -> Vec<(usize, Fetch)> {
         let dir = file / per_dir;
         let following = (1..per_dir).map(|step| leased(dir * per_dir + (file + step) % per_dir));
         let following: Vec<Leased> = following.take(MAX_WINDOW).collect();
-        if next.begin(Ino(dir), leased(file)) { next.add(&following) } else { Vec::new() }
+        if next.begin(Ino(dir), leased(file), file) { next.add(&following) } else { Vec::new() }
     }
 
     /// Reads files in this order, one every 10 ms.
@@ -269,14 +291,17 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_scan_finds_every_file_after_the_second() {
+        let counts = read(&mut NextFiles::new(MAX_BYTES), 1_000_000, 100..1100).await;
+        assert!(counts.used == 998 && counts.ahead <= counts.used + MAX_WINDOW, "{counts:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn files_are_read_ahead_again_only_if_the_kernel_has_dropped_most() {
         let mut next = NextFiles::new(MAX_BYTES);
-        // The second scan reaches the client only because the kernel has dropped the pages.
-        for _ in 0..2 {
-            let counts = read(&mut next, 1_000_000, 100..1100).await;
-            assert!(counts.used >= 998 && counts.ahead <= counts.used + MAX_WINDOW, "{counts:?}");
-            tokio::time::advance(MAX_AGE).await;
-            next.expire();
-        }
+        read(&mut next, 1000, 0..1000).await;
+        assert_eq!(read(&mut next, 1000, (0..1000).step_by(10)).await, Counts::default());
+        tokio::time::advance(MAX_PAUSE).await;
+        assert_eq!(read(&mut next, 1000, 0..1000).await.used as u64, 1000 - REREADS_AFTER_DROP);
     }
 
     #[tokio::test(start_paused = true)]

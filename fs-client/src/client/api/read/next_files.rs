@@ -63,7 +63,7 @@ impl Client {
         }
         let (attr, versions) = self.namespace().known_file(file.ino())?;
         if offset == 0 {
-            self.read_next_files(leased(&attr, versions));
+            self.read_next_files(leased(&attr, versions), file.handle.0);
         }
         Some((locked(&self.files.next_files).find(attr.ino, (attr.ctime, versions))?, attr.size))
     }
@@ -72,9 +72,9 @@ impl Client {
         self.files.table.get(ino).is_some_and(|inode| !inode.state().writeback.lease.is_none())
     }
 
-    fn read_next_files(&self, file: Leased) {
+    fn read_next_files(&self, file: Leased, handle: u64) {
         let Some(dir) = self.namespace().directory_of(file.ino) else { return };
-        if !locked(&self.files.next_files).begin(dir, file) {
+        if !locked(&self.files.next_files).begin(dir, file, handle) {
             return;
         }
         let mut next = self.namespace().files_after(file.ino, MAX_WINDOW);
