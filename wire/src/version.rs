@@ -93,8 +93,6 @@ pub const CHECKED_PERMISSIONS: u16 = 5;
 pub const TRASH_KEEPS_ATTRIBUTES: u16 = 5;
 /// From this cluster version on, every namespace server knows [host tokens](crate::host_token).
 pub const HOST_TOKENS: u16 = 5;
-/// From this cluster version on, the grant of a delegation names the files that other sessions use.
-pub const FILES_IN_USE: u16 = 5;
 /// From this cluster version on, a class can [keep small files](crate::meta::Class::keep_below) in its pool for new data.
 pub const SMALL_FILE_RULE: u16 = 5;
 

@@ -14,6 +14,7 @@ use wire::id::{BootId, DataVersion, DirCookie, Ino, MapEpoch, NodeId, SessionId}
 use wire::layout::FileLayout;
 use wire::meta::*;
 use wire::status::{FsError, Status};
+use wire::version::Added;
 
 use crate::cluster::{Client, Cluster, LONG};
 use crate::harness::{ROOT, World, empty_flush, flush, name, new, written};
@@ -882,11 +883,7 @@ async fn request_for_a_file_recalls_the_delegation_of_its_directory() {
         let ino = holder.attr(mknod).await.unwrap().ino;
         let link = FsRequest::Link { ino, parent: dir, name: name("link"), checked: None.into() };
         holder.fs(link).await.unwrap();
-        if round == 1 {
-            holder.leased(FsRequest::TakeDelegations(wire::version::Added(vec![dir]))).await;
-        } else {
-            holder.fs(take(dir, 0)).await.unwrap();
-        }
+        holder.leased(FsRequest::TakeDelegations(Added(vec![dir]))).await;
         if round == 2 {
             cluster.restart().await;
         }
@@ -903,33 +900,21 @@ async fn request_for_a_file_recalls_the_delegation_of_its_directory() {
     cluster.assert_consistent().await;
 }
 
-/// Invariant 3 of `coherence::requests::delegations`.
+/// Invariant 2 of `coherence::requests::delegations`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn delegation_leaves_out_the_files_in_use() {
+async fn only_a_delegation_for_removals_covers_files() {
     let cluster = Cluster::new(0, |_| {}).await;
-    let [holder, other] = cluster.clients().await;
+    let [holder, reader, lister] = cluster.clients().await;
     let dir = holder.mkdir(ROOT, "dir").await;
-    let create = async |client: &Client, text: &str, access: Access| {
-        let ino = client.create(text, access).await;
-        let link = FsRequest::Link { ino, parent: dir, name: name(text), checked: None.into() };
-        client.fs(link).await.unwrap();
-        ino
-    };
-    let read = create(&other, "read", Access::Read).await;
-    let written = create(&other, "written", Access::Write).await;
-    let leased = create(&holder, "leased", Access::Read).await;
-    other.leased(FsRequest::GetAttr { ino: leased }).await.1.unwrap();
-    let Ok(FsReply::Delegation { in_use, .. }) = holder.fs(take(dir, 0)).await else {
-        panic!("the directory was not delegated")
-    };
-    assert_eq!(*in_use, [read, written]);
-    assert_eq!(other.recalled_inodes().await, [leased]);
-    assert_eq!(other.attr(FsRequest::GetAttr { ino: read }).await.unwrap().nlink, 2);
-    let lister = cluster.client(9).await;
-    let list = List { dir: ROOT, start: PageStart::Near(name("leased")), max: 9, with_attrs: true };
+    let ino = holder.create("file", Access::Read).await;
+    holder.fs(FsRequest::Link { ino, parent: dir, name: name("link"), checked: None.into() }).await.unwrap();
+    holder.fs(take(dir, 0)).await.unwrap();
+    assert!(reader.leased(FsRequest::GetAttr { ino }).await.1.is_some());
+    holder.leased(FsRequest::TakeDelegations(Added(vec![dir]))).await;
+    assert_eq!(reader.recalled_inodes().await, [ino]);
+    let list = List { dir: ROOT, start: PageStart::Near(name("file")), max: 9, with_attrs: true };
     let (FsReply::Page(page), _) = lister.leased(FsRequest::List(list)).await else { panic!("no page") };
-    let has_attr = |ino| page.entries.iter().any(|entry| entry.ino == ino && entry.attr.is_some());
-    assert!(has_attr(read) && !has_attr(leased), "{page:?}");
+    assert!(page.entries.iter().any(|entry| entry.ino == ino && entry.attr.is_none()), "{page:?}");
 }
 
 /// An unresponsive client loses its delegations and keeps its session.

@@ -151,6 +151,7 @@ impl Client {
             self.flush_before_removal(parent, &name).await?;
             self.namespace().before_removal(parent);
             let _entry = self.namespace().enter_dirs([parent; 2]).await;
+            self.namespace().before_file_change(parent, &name).await;
             match self.namespace().unlink_here(parent, &name, checked.0.as_deref()) {
                 Some(removed) => removed,
                 None => self.done(FsRequest::Unlink { parent, name, checked }).await,
@@ -319,6 +320,10 @@ impl Client {
             self.namespace().before_subdir_change(parent, &name).await;
         }
         let _entry = self.namespace().enter_dirs([parent, new_parent]).await;
+        if parent == new_parent {
+            self.namespace().before_file_change(parent, &name).await;
+            self.namespace().before_file_change(parent, &new_name).await;
+        }
         match self.namespace().rename_here(
             (parent, &name),
             (new_parent, &new_name),

@@ -168,7 +168,7 @@ impl State {
     }
 }
 
-/// The delegations of earlier leader terms. Each covers all its files, because only the old leader knew the exceptions.
+/// The delegations of earlier leader terms. Each covers its files, because only the old leader knew which of them did.
 fn inherited_delegations(state: &dyn Read) -> Result<DelegationTable, Error> {
     let holders = replicated::delegations::read(state)?;
     let mut table = DelegationTable::default();

@@ -133,11 +133,6 @@ impl Opens {
         self.holders.get(&ino).is_some_and(|all| all.iter().any(|(_, holder)| *holder == session))
     }
 
-    /// Whether a session other than this one has a file open.
-    pub fn is_open_elsewhere(&self, session: SessionId, ino: Ino) -> bool {
-        self.holders.get(&ino).is_some_and(|all| all.iter().any(|(_, holder)| *holder != session))
-    }
-
     /// The sessions that execute a file.
     pub fn executors(&self, ino: Ino) -> Vec<SessionId> {
         let holders =

@@ -131,7 +131,6 @@ pub fn grant(txn: &mut Txn<'_>, session: SessionId, dir: Ino, uid: u32, reserve:
         at: txn.at,
         reserved: inode_numbers::reserve(txn, session, reserve.min(MAX_RESERVED_INODES))?,
         only_uid: usage::has_user_quotas(txn)?.then_some(uid),
-        in_use: Default::default(),
     })
 }
 

@@ -2,22 +2,18 @@
 //!
 //! 1. No other session reads or changes a delegated directory before its holder has flushed all steps and released it
 //!    (`reader_of_a_delegated_directory_sees_all_changes`).
-//! 2. The same holds for the files in it, which another session can reach by a descriptor or by another link
-//!    (`request_for_a_file_recalls_the_delegation_of_its_directory`).
-//! 3. The grant of a single delegation leaves out the files that other sessions use. The holder changes those with
-//!    requests (`delegation_leaves_out_the_files_in_use`).
+//! 2. After `TakeDelegations` the same holds for the files in it, which another session can reach by a descriptor or by
+//!    another link (`request_for_a_file_recalls_the_delegation_of_its_directory`). A holder that only adds entries does
+//!    not disturb their readers (`only_a_delegation_for_removals_covers_files`).
 
 use tokio::time::Instant;
 use wire::id::{Ino, SessionId};
-use wire::meta::{FsReply, FsRequest};
+use wire::meta::{FsRequest, LeasedPage};
 use wire::status::Status;
-use wire::version::FILES_IN_USE;
 
 use super::write_leases::{RECALL_TIMEOUT, RESEND_AFTER};
 use crate::coherence::Coherence;
 use crate::coherence::replicated::delegations::files_in;
-use crate::error::Error;
-use crate::store::{Read, keys};
 use crate::sync::lock;
 
 /// The inodes of a request that may be delegated directories, or files in them.
@@ -30,49 +26,24 @@ pub(crate) fn affected_inodes(request: &FsRequest) -> Vec<Ino> {
 }
 
 impl Coherence {
-    /// Has the delegations that a reply grants cover their files. Returns those files, for whose recalls the reply must
-    /// wait.
-    pub(super) async fn begin_delegations(
+    /// Has the delegations of a batch cover their files. Returns those files, for whose recalls the reply must wait.
+    pub(super) async fn cover_files(
         &self,
         session: SessionId,
-        reply: &mut FsReply,
+        pages: &[LeasedPage],
     ) -> Result<Vec<Ino>, Status> {
-        let failed = |error: Error| self.ctx.store_failed(&error);
         let mut covered = Vec::new();
-        match reply {
-            FsReply::Delegation { attr, in_use, .. } => {
-                lock(&self.leader.read_leases).recall_for_delegation(attr.ino, session, Instant::now());
-                let can_leave_out = self.ctx.map().version() >= FILES_IN_USE;
-                for file in files_in(&*self.ctx.db, attr.ino).map_err(failed)? {
-                    if can_leave_out && self.is_used_by_others(session, file).map_err(failed)? {
-                        in_use.push(file);
-                    } else {
-                        covered.push(file);
-                    }
-                }
-                self.cover(session, attr.ino, &covered);
+        for LeasedPage { page, .. } in pages {
+            if page.dir.size > 0 {
+                let files =
+                    files_in(&*self.ctx.db, page.dir.ino).map_err(|error| self.ctx.store_failed(&error))?;
+                self.cover(session, page.dir.ino, &files);
+                covered.extend(files);
+                // Other requests share this thread.
+                tokio::task::yield_now().await;
             }
-            // The client expects to remove all these files.
-            FsReply::Delegations(delegated) => {
-                for leased in &delegated.0.pages {
-                    if leased.page.dir.size > 0 {
-                        let files = files_in(&*self.ctx.db, leased.page.dir.ino).map_err(failed)?;
-                        self.cover(session, leased.page.dir.ino, &files);
-                        covered.extend(files);
-                        // Other requests share this thread.
-                        tokio::task::yield_now().await;
-                    }
-                }
-            }
-            _ => {}
         }
         Ok(covered)
-    }
-
-    fn is_used_by_others(&self, session: SessionId, file: Ino) -> Result<bool, Error> {
-        let writers = self.ctx.db.all(&keys::writers(file))?;
-        let is_written = writers.iter().any(|(key, _)| keys::second(key) != Some(session.0));
-        Ok(is_written || lock(&self.leader.opens).is_open_elsewhere(session, file))
     }
 
     /// Has a delegation cover these files, and recalls the read leases of other sessions on them.

@@ -153,8 +153,11 @@ impl Coherence {
         if is_query && let Err(status) = self.still_leads().await {
             return (Err(status), Bytes::new());
         }
-        if let (Ok(reply), Some(session)) = (&mut reply, header.session) {
-            match self.begin_delegations(session, reply).await {
+        if let (Ok(FsReply::Delegation { attr, .. }), Some(session)) = (&reply, header.session) {
+            lock(&self.leader.read_leases).recall_for_delegation(attr.ino, session, Instant::now());
+        }
+        if let (Ok(FsReply::Delegations(delegated)), Some(session)) = (&reply, header.session) {
+            match self.cover_files(session, &delegated.0.pages).await {
                 Ok(covered) => shown.inodes.extend(covered),
                 Err(status) => return (Err(status), Bytes::new()),
             }

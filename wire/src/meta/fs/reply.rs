@@ -154,9 +154,6 @@ pub enum FsReply {
         /// Set if user quotas exist. Only this user may then create entries without a request to the namespace.
         #[serde(rename = "only_for")]
         only_uid: Option<u32>,
-        /// The files in the directory that other sessions have open or write. The client may not unlink, rename or
-        /// replace them locally. The leader adds them to the stored reply.
-        in_use: Since<5, Vec<Ino>>,
     },
     /// The namespace has processed the flushed operations.
     #[serde(rename = "Followed")]

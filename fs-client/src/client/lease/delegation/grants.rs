@@ -7,9 +7,12 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::{Instant, timeout, timeout_at};
 use wire::id::{DirCookie, Ino, SessionId};
-use wire::meta::{Attr, FsReply, FsRequest, List, MAX_DIR_ENTRIES, MAX_DIRECTORY_BATCH, Page, PageStart};
-use wire::version::Added;
+use wire::meta::{
+    Attr, FsReply, FsRequest, List, MAX_DIR_ENTRIES, MAX_DIRECTORY_BATCH, Name, Page, PageStart,
+};
+use wire::version::{Added, DIRECTORY_BATCHES};
 
+use super::super::guards;
 use super::super::read::Listing;
 use super::Namespace;
 use super::hold::Root;
@@ -40,7 +43,7 @@ struct Granted {
     /// An empty directory needs none.
     listing: Option<Box<Listing>>,
     only_for: Option<u32>,
-    in_use: Vec<Ino>,
+    covers_files: bool,
 }
 
 impl Namespace {
@@ -49,6 +52,32 @@ impl Namespace {
         let taken = timeout(PATIENCE, self.ask_for_delegation(dir, purpose)).await;
         self.end_taking(session, dir, taken.ok().flatten());
         self.after_taking();
+    }
+
+    /// Whether the client can request a batch of delegations.
+    pub(super) fn takes_batches(&self) -> bool {
+        self.rpc.map().version() >= DIRECTORY_BATCHES && self.leases.are_wanted()
+    }
+
+    /// Has a delegation cover the files in its directory, if a change of this entry needs that. The caller has entered
+    /// the directory, so no newer delegation replaces this one meanwhile.
+    pub(crate) async fn before_file_change(&self, dir: Ino, name: &Name) {
+        let is_needed = locked(&self.delegations.state).is_uncovered(dir, name);
+        if !is_needed || !self.takes_batches() || guards::is_guarded() {
+            return;
+        }
+        let request = FsRequest::TakeDelegations(Added(vec![dir]));
+        let answer = self.ask_fs(request, Instant::now() + PATIENCE).await;
+        let is_granted =
+            matches!(answer, Ok(FsReply::Delegations(delegated)) if !delegated.0.pages.is_empty());
+        let mut state = locked(&self.delegations.state);
+        if let Some(root) = state.roots.get_mut(&dir) {
+            root.covers_files |= is_granted;
+        } else {
+            // The client has released the delegation meanwhile, and the request may have acquired it again.
+            state.give(dir, false);
+            self.delegations.task.notify_one();
+        }
     }
 
     /// Splits directories that a program is about to remove into requests.
@@ -82,7 +111,7 @@ impl Namespace {
                     let (page, mut listing) = (page?, None);
                     Listing::extend(&mut listing, &page);
                     let listing = Some(self.complete_listing(&page.dir, listing, Purpose::Removal).await?);
-                    Some(Granted { attr: page.dir, listing, only_for, in_use: Vec::new() })
+                    Some(Granted { attr: page.dir, listing, only_for, covers_files: true })
                 };
                 self.end_taking(session, dir, timeout_at(until, granted).await.ok().flatten());
             }
@@ -113,13 +142,13 @@ impl Namespace {
         let is_spoiled = state.spoiled.remove(&dir);
         let is_ours = !is_spoiled && state.session == session && !state.giving.contains_key(&dir);
         match granted {
-            Some(Granted { attr, listing, only_for, in_use }) if is_ours => {
+            Some(Granted { attr, listing, only_for, covers_files }) if is_ours => {
                 let entries = listing.iter().flat_map(|listing| &listing.listed.entries);
                 state.trees.add_root(
                     attr,
                     entries.map(|e| (e.name.clone(), Child { ino: e.ino, kind: e.kind })).collect(),
                 );
-                state.roots.insert(dir, Root { in_use, ..Root::new(only_for, listing) });
+                state.roots.insert(dir, Root { covers_files, ..Root::new(only_for, listing) });
                 self.delegations.has_any.store(true, Ordering::Relaxed);
                 // The delegation replaces the read lease.
                 self.drop_lease(&mut state, dir);
@@ -163,7 +192,7 @@ impl Namespace {
             Purpose::Changes(uid) => FsRequest::TakeDelegation { dir, uid, reserve: numbers },
             Purpose::Removal => FsRequest::TakeDelegation { dir, uid: 0, reserve: 0 },
         };
-        let Ok(FsReply::Delegation { attr, reserved: numbers, only_uid: only_for, in_use, .. }) =
+        let Ok(FsReply::Delegation { attr, reserved: numbers, only_uid: only_for, .. }) =
             self.ask_fs(request, self.rpc.deadline()).await
         else {
             return None;
@@ -171,7 +200,7 @@ impl Namespace {
         locked(&self.delegations.state).add_numbers(numbers, reign, self.rpc.map().reign);
         let listing =
             if attr.size == 0 { None } else { Some(self.complete_listing(&attr, cached, purpose).await?) };
-        Some(Granted { attr, listing, only_for, in_use: in_use.0 })
+        Some(Granted { attr, listing, only_for, covers_files: false })
     }
 
     /// All entries of a directory that has just been delegated.

@@ -13,7 +13,6 @@ use wire::id::Ino;
 use wire::map::ROLLBACK_EPOCH_GAP;
 use wire::meta::{Attr, FLAGS_XATTR, FsReply, FsRequest, LeaseRequest};
 use wire::timing::REQUEST_APPLIED_WITHIN;
-use wire::version::DIRECTORY_BATCHES;
 
 use super::super::guards;
 use super::super::read::Listing;
@@ -56,13 +55,14 @@ pub(super) struct Root {
     /// Its entries at the grant.
     pub(super) listing: Option<Box<Listing>>,
     pub(super) subdirs: Subdirs,
-    /// The files that other clients used at the grant. Only the namespace may unlink, rename or replace them.
-    pub(super) in_use: Vec<Ino>,
+    /// Whether the client may also unlink, rename and replace the files that it has not created. Other clients then
+    /// recall the delegation before they read the attributes of those files.
+    pub(super) covers_files: bool,
 }
 
 impl Root {
     pub(super) fn new(only_for: Option<u32>, listing: Option<Box<Listing>>) -> Self {
-        Self { used: Instant::now(), only_for, listing, subdirs: Subdirs::default(), in_use: Vec::new() }
+        Self { used: Instant::now(), only_for, listing, subdirs: Subdirs::default(), covers_files: false }
     }
 }
 
@@ -440,13 +440,11 @@ impl Namespace {
     }
 
     fn start_tasks(self: &Arc<Self>, tasks: Vec<Task>) {
-        let (takes_batches, mut removed) = (self.rpc.map().version() >= DIRECTORY_BATCHES, Vec::new());
+        let mut removed = Vec::new();
         for task in tasks {
             let shared = self.clone();
             match task {
-                Task::Take(dir, Purpose::Removal) if takes_batches && self.leases.are_wanted() => {
-                    removed.push(dir)
-                }
+                Task::Take(dir, Purpose::Removal) if self.takes_batches() => removed.push(dir),
                 Task::Take(dir, purpose) => {
                     self.rpc.runtime.spawn(async move { shared.take_delegation(dir, purpose).await });
                 }

@@ -236,7 +236,7 @@ impl Namespace {
             if checked.is_some_and(|checked| state.needs_recheck((parent, name), checked.source)) {
                 return None;
             }
-            if state.is_in_use(parent, name) {
+            if state.is_uncovered(parent, name) {
                 return None;
             }
             match state.trees.unlink(parent, name, when)? {
@@ -291,7 +291,7 @@ impl Namespace {
             {
                 return None;
             }
-            if state.is_in_use(parent, name) || state.is_in_use(new_parent, new_name) {
+            if state.is_uncovered(parent, name) || state.is_uncovered(new_parent, new_name) {
                 return None;
             }
             let replaced = state.trees.look_up(new_parent, new_name)?;
@@ -454,10 +454,11 @@ impl State {
             && self.trees.attr(parent).is_none_or(|dir| dir.mode & STICKY != 0)
     }
 
-    /// Whether an entry names a file whose link count another client can read without a recall of the delegation.
-    fn is_in_use(&self, parent: Ino, name: &Name) -> bool {
+    /// Whether an entry names a file whose attributes another client can read without a recall of the delegation.
+    pub(super) fn is_uncovered(&self, parent: Ino, name: &Name) -> bool {
         let child = self.trees.look_up(parent, name).flatten();
-        self.roots.get(&parent).zip(child).is_some_and(|(root, child)| root.in_use.contains(&child.ino))
+        self.roots.get(&parent).is_some_and(|root| !root.covers_files)
+            && child.is_some_and(|child| child.kind != FileKind::Directory && !self.trees.is_own(child.ino))
     }
 
     /// The changes of the last queued step together with `newer` ones, if one step can make both.

@@ -183,7 +183,7 @@ impl Namespace {
         }
         state.removals.run = Some((Instant::now(), length.saturating_add(1)));
         if state.removals.is_emptying(dir) {
-            state.request(dir, Purpose::Changes(0));
+            state.request(dir, Purpose::Removal);
         }
         self.request_ahead(&mut state, dir);
     }
