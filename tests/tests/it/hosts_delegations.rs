@@ -282,8 +282,33 @@ fn what_others_can_find_is_never_old() -> Result<()> {
     }
     std::fs::remove_dir_all(&links)?;
     ensure!(!there.join("links").exists());
+    link_counts_are_never_old(&here, &there)?;
     cluster.check(true)?;
     cluster.finish()
+}
+
+/// Another host has a descriptor of a file, and reads it by a link outside the delegated directory.
+fn link_counts_are_never_old(here: &Path, there: &Path) -> Result<()> {
+    for round in 0..6 {
+        let dir = format!("counted-{round}");
+        let link = there.join(format!("link-{round}"));
+        std::fs::create_dir(there.join(&dir))?;
+        let descriptor = File::create_new(&link)?;
+        std::fs::hard_link(&link, there.join(&dir).join("old"))?;
+        let mine = here.join(&dir);
+        for number in 0..20 {
+            File::create_new(mine.join(format!("{number}")))?;
+        }
+        ensure!(descriptor.metadata()?.nlink() == 2, "round {round}");
+        if round < 3 {
+            std::fs::remove_file(mine.join("old"))?;
+        } else {
+            std::fs::rename(mine.join("0"), mine.join("old"))?;
+        }
+        let seen = if round % 2 == 0 { descriptor.metadata()? } else { link.metadata()? };
+        ensure!(seen.nlink() == 1, "round {round}: {} links", seen.nlink());
+    }
+    Ok(())
 }
 
 /// What was followed by `fsync` is there when the mount was killed; of the rest nothing is there without what was done before it.

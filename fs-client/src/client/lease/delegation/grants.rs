@@ -69,7 +69,7 @@ impl Namespace {
         let request = FsRequest::TakeDelegations(Added(vec![dir]));
         let answer = self.ask_fs(request, Instant::now() + PATIENCE).await;
         let is_granted =
-            matches!(answer, Ok(FsReply::Delegations(delegated)) if !delegated.0.pages.is_empty());
+            matches!(answer, Ok(FsReply::Delegations(delegated)) if delegated.0.dirs.contains(&dir));
         let mut state = locked(&self.delegations.state);
         if let Some(root) = state.roots.get_mut(&dir) {
             root.covers_files |= is_granted;
