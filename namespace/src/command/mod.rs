@@ -309,10 +309,6 @@ pub struct NewSession {
 
 /// The result of a successful command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "most outcomes are replies, which a box would cost an allocation"
-)]
 pub enum Outcome {
     /// No result.
     Done,
