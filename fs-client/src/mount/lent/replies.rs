@@ -11,7 +11,7 @@ use std::time::Duration;
 use rustix::io::Errno;
 use tokio::time::Instant;
 use wire::id::Ino;
-use wire::meta::{Attr, FileKind, Name};
+use wire::meta::{Attr, FileKind, Name, TRASH_NAME};
 use wire::timing::LEASE;
 
 use super::names::{Loan, Target};
@@ -71,6 +71,10 @@ impl Offer<'_> {
 
     /// Returns the end of the loan of a name, or of its absence.
     fn name(&mut self, (dir, name): (Ino, &Name), found: Option<&Attr>) -> Option<Instant> {
+        // The lookup of a trash waits for this client's delegated removals.
+        if name.as_bytes() == TRASH_NAME {
+            return None;
+        }
         let lent = self.lent;
         let (now, clock, mut until) = (Instant::now(), lent.client.now(), None);
         let (target, is_quiet) =
