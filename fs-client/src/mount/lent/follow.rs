@@ -177,19 +177,24 @@ impl Lent {
 
     /// Makes `getcwd` fail in a removed directory. `..` goes on leading to its parent.
     async fn drop_entry(&self, dir: Ino) -> io::Result<()> {
-        let Some(Place { parent, name }) = locked(&self.places).get(dir).cloned() else {
+        if locked(&self.places).get(dir).is_none() {
             return self.park(dir).await;
-        };
-        let Some(kernel) = self.calls.notifier.get().cloned() else { return Ok(()) };
-        let node = node_of(parent, self.root);
-        // The leader can report a `rename` of this kernel before its reply has put another directory in the place.
-        let waiting = kernel.clone();
-        self.client.runtime().spawn_blocking(move || waiting.wait_for_locks(&[node])).await??;
-        if locked(&self.places).is_replaced(dir) {
-            return Ok(());
         }
-        let until = std::time::Instant::now() + MOVE_LIMIT;
-        let entry = StaleEntry { name: name.as_bytes().to_vec(), is_absent: false, until };
-        self.client.runtime().spawn_blocking(move || kernel.forget_entries(node, &[entry])).await?
+        let Some(kernel) = self.calls.notifier.get().cloned() else { return Ok(()) };
+        let possible = locked(&self.places).possible(dir);
+        for place in possible {
+            let node = node_of(place.parent, self.root);
+            // The leader can report a `rename` of this kernel before its reply has put another directory in the place.
+            let waiting = kernel.clone();
+            self.client.runtime().spawn_blocking(move || waiting.wait_for_locks(&[node])).await??;
+            if !locked(&self.places).possible(dir).contains(&place) {
+                continue;
+            }
+            let until = std::time::Instant::now() + MOVE_LIMIT;
+            let entry = StaleEntry { name: place.name.as_bytes().to_vec(), is_absent: false, until };
+            let kernel = kernel.clone();
+            self.client.runtime().spawn_blocking(move || kernel.forget_entries(node, &[entry])).await??;
+        }
+        Ok(())
     }
 }

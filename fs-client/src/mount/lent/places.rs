@@ -1,9 +1,12 @@
 //! The entry under which the kernel has each directory. It does no I/O.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 
 use wire::id::Ino;
 use wire::meta::Place;
+
+/// The most earlier places that are remembered of one directory.
+const MAX_EARLIER: usize = 8;
 
 #[derive(Debug, Default)]
 pub(super) struct Places {
@@ -11,7 +14,8 @@ pub(super) struct Places {
     /// The last directory that the kernel has got under each entry. It has dropped any earlier one from there.
     occupants: HashMap<Place, Ino>,
     /// The directories that the kernel may have elsewhere. It refuses to move an entry while a `rename` holds its locks.
-    uncertain: HashSet<Ino>,
+    /// Each has its earlier places, with the latest last.
+    uncertain: HashMap<Ino, Vec<Place>>,
 }
 
 impl Places {
@@ -21,26 +25,33 @@ impl Places {
 
     /// Whether the kernel is known to have a directory in this place.
     pub(super) fn is_at(&self, dir: Ino, place: &Place) -> bool {
-        self.get(dir) == Some(place) && !self.uncertain.contains(&dir)
+        self.get(dir) == Some(place) && !self.uncertain.contains_key(&dir)
     }
 
     /// The kernel may not have a directory in its recorded place.
     pub(super) fn mark_uncertain(&mut self, dir: Ino) {
         if self.places.contains_key(&dir) {
-            self.uncertain.insert(dir);
+            self.uncertain.entry(dir).or_default();
         }
     }
 
-    /// Whether another directory has taken the place of this one.
-    pub(super) fn is_replaced(&self, dir: Ino) -> bool {
-        self.get(dir).is_some_and(|place| self.occupants.get(place) != Some(&dir))
+    /// The places in which the kernel may have a directory. They leave out those that another directory has taken.
+    pub(super) fn possible(&self, dir: Ino) -> Vec<Place> {
+        let earlier = self.uncertain.get(&dir).into_iter().flatten();
+        let earlier = earlier.filter(|place| !self.occupants.contains_key(place));
+        let recorded = self.get(dir).filter(|place| self.occupants.get(place) == Some(&dir));
+        recorded.into_iter().chain(earlier).cloned().collect()
     }
 
     /// Returns the parent that the directory had before.
     pub(super) fn set(&mut self, dir: Ino, place: Place) -> Option<Ino> {
         let is_uncertain = self.get(dir).is_some() && !self.is_at(dir, &place);
+        let mut earlier = self.uncertain.remove(&dir).unwrap_or_default();
+        earlier.extend(self.get(dir).cloned());
+        earlier.retain(|other| *other != place);
+        earlier.drain(..earlier.len().saturating_sub(MAX_EARLIER));
         let before = self.remove(dir);
-        self.uncertain.extend(is_uncertain.then_some(dir));
+        self.uncertain.extend(is_uncertain.then_some((dir, earlier)));
         self.occupants.insert(place.clone(), dir);
         self.places.insert(dir, place);
         before
@@ -87,14 +98,25 @@ mod tests {
         places.set(Ino(6), at("b"));
         places.rename(at("a"), at("b"), true);
         assert_eq!([places.get(Ino(5)), places.get(Ino(6))], [Some(&at("b")), Some(&at("a"))]);
-        assert!(!places.is_replaced(Ino(5)) && !places.is_replaced(Ino(6)));
+        assert_eq!([places.possible(Ino(5)), places.possible(Ino(6))], [[at("b")], [at("a")]]);
 
         places.rename(at("a"), at("b"), false);
-        assert!(places.is_replaced(Ino(5)) && !places.is_replaced(Ino(6)));
+        assert_eq!([places.possible(Ino(5)), places.possible(Ino(6))], [vec![], vec![at("b")]]);
         places.remove(Ino(5));
-        assert!(!places.is_replaced(Ino(6)));
+        assert_eq!(places.possible(Ino(6)), [at("b")]);
         places.remove(Ino(6));
         assert!(places.occupants.is_empty());
+    }
+
+    #[test]
+    fn a_moved_directory_may_still_be_in_its_earlier_places() {
+        let mut places = Places::default();
+        ["a", "b", "c", "c"].into_iter().for_each(|name| _ = places.set(Ino(5), at(name)));
+        assert_eq!(places.possible(Ino(5)), [at("c"), at("a"), at("b")]);
+        places.set(Ino(6), at("a"));
+        assert_eq!(places.possible(Ino(5)), [at("c"), at("b")]);
+        places.rename(at("c"), at("d"), false);
+        assert_eq!(places.possible(Ino(5)), [at("d")]);
     }
 
     #[test]
