@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use brickyard_store::dir::{FileStore, LockedDir, format};
+use brickyard_store::dir::{FileStore, LockedDir, format, move_index};
 use brickyard_store::salvage::{Report, salvage};
 use brickyard_store::state::conversion_log;
 use brickyard_store::{ChunkStore, Limits, hint_with_layers};
@@ -166,6 +166,26 @@ fn owner_table_replaces_a_lost_index() {
         }
         assert!(!report.by_index && report.notes.len() == 1, "{:?}", report.notes);
     }
+}
+
+#[test]
+fn missing_or_foreign_index_on_another_disk_is_not_used() {
+    let root = tempfile::tempdir().unwrap();
+    let [dir, other] = ["brick", "other"].map(|name| root.path().join(name));
+    let files = brick(&dir, false);
+    format(&other, CLUSTER, BrickId(4)).unwrap();
+    let [index, foreign] = [&dir, &other].map(|dir| move_index(dir, Some(root.path())).unwrap());
+    let assert_salvaged = |name: &str, by_index: bool| {
+        let out = root.path().join(name);
+        assert_eq!(run(&dir, &out).by_index, by_index, "{name}");
+        let found = tree(&out);
+        assert!(files.iter().all(|(path, bytes)| found.get(path) == Some(bytes)), "{name}");
+    };
+    assert_salvaged("present", true);
+    std::fs::remove_dir_all(&index).unwrap();
+    assert_salvaged("missing", false);
+    std::fs::rename(foreign, index).unwrap();
+    assert_salvaged("foreign", false);
 }
 
 /// A version's high bits hold its brick's start time. Here the brick starts every other day for a week.

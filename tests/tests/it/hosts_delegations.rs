@@ -73,6 +73,15 @@ fn see_all(root: &Path, known: &[PathBuf]) -> Result<BTreeMap<PathBuf, Seen>> {
     Ok(all)
 }
 
+fn ensure_same(ours: &BTreeMap<PathBuf, Seen>, theirs: &BTreeMap<PathBuf, Seen>) -> Result<()> {
+    for (path, seen) in ours {
+        let other = theirs.get(path);
+        ensure!(other == Some(seen), "{}:\n{seen:?} here,\n{other:?} there", path.display());
+    }
+    ensure!(ours.len() == theirs.len(), "{} names here, {} there", ours.len(), theirs.len());
+    Ok(())
+}
+
 /// What is done at random to names in a directory, and which there are.
 struct Work<'a> {
     root: &'a Path,
@@ -198,19 +207,13 @@ fn both_see_the_same(replicas: u32, seeds: Range<u64>) -> Result<()> {
         let known = work.known();
         let ours = see_all(&mine, &known)?;
         let theirs = see_all(&there.join(&dir), &[])?;
-        for (path, seen) in &ours {
-            let other = theirs.get(path);
-            ensure!(other == Some(seen), "seed {seed}, {}:\n{seen:?} here,\n{other:?} there", path.display());
-        }
-        ensure!(ours.len() == theirs.len(), "seed {seed}: {} names here, {} there", ours.len(), theirs.len());
+        ensure_same(&ours, &theirs).with_context(|| format!("seed {seed}"))?;
         // And on, now that both look at it.
         for _ in 0..30 {
             work.step()?;
         }
-        ensure!(
-            see_all(&there.join(&dir), &work.known())? == see_all(&mine, &[])?,
-            "seed {seed}: afterwards"
-        );
+        let theirs = see_all(&there.join(&dir), &work.known())?;
+        ensure_same(&see_all(&mine, &[])?, &theirs).with_context(|| format!("seed {seed}, afterwards"))?;
     }
     cluster.check(true)?;
     cluster.finish()

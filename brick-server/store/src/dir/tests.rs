@@ -12,7 +12,6 @@ use wire::id::{ChainId, ChunkVersion, Ino};
 
 use super::*;
 use crate::disk::small_fs::SmallFs;
-use crate::salvage::salvage;
 
 const CLUSTER: ClusterId = ClusterId([1; 16]);
 const CHUNK_BYTES: u32 = 100_000;
@@ -125,13 +124,8 @@ fn wrong_indexes_are_refused() {
         let said = with_store(&dir, |_| ()).unwrap_err().to_string();
         assert!(said.contains(words) && !said.contains('\n'), "{said}");
     };
-    let assert_salvaged_without_index = || {
-        let out = tempfile::tempdir().unwrap();
-        assert!(!salvage(&dir, out.path(), 1 << 20, &mut |_| ()).unwrap().by_index);
-    };
     let missing = format!("is missing from {}: check that its disk is mounted", index.display());
     assert_refused(&missing);
-    assert_salvaged_without_index();
     assert!(matches!(move_index(&dir, None), Err(DirError::IndexMissing { .. })));
     fs::create_dir(&index).unwrap();
     assert_refused(&missing);
@@ -139,7 +133,6 @@ fn wrong_indexes_are_refused() {
     assert_refused("an old copy");
     copy_tree(&other.join(INDEX_DIR), &index);
     assert_refused("is the index of another brick");
-    assert_salvaged_without_index();
     fs::remove_dir_all(&index).unwrap();
     fs::rename(&good, &index).unwrap();
     check_and_add(&dir, 2);
