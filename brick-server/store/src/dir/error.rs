@@ -86,7 +86,8 @@ pub enum DirError {
     },
     /// Its index is on another disk, and is not there.
     #[error(
-        "the index of {dir} is missing from {index}: check that its disk is mounted; if that disk is lost, recreate the \
+        "the index of {dir} is missing from {index}: check that its disk is mounted; if the index has moved, correct the \
+         link {dir}/index; if that disk is lost, recreate the \
          brick from its replicas (`brickyard brick --replace` in an empty directory), or extract the files with \
          `brickyard salvage`, which needs no index", dir = dir.display(), index = index.display()
     )]
@@ -105,6 +106,17 @@ pub enum DirError {
         /// The directory.
         dir: PathBuf,
         /// The foreign index.
+        index: PathBuf,
+    },
+    /// It is a copy of a brick's directory, and links to the index of the original.
+    #[error(
+        "{dir} is a copy of a brick whose index is {index}: give it an index of its own with `brickyard brick move-index \
+         --dir {dir} --back`", dir = dir.display(), index = index.display()
+    )]
+    IndexOfOriginal {
+        /// The directory.
+        dir: PathBuf,
+        /// The original's index.
         index: PathBuf,
     },
     /// The index cannot be moved to this place.
@@ -173,6 +185,13 @@ pub enum DirError {
 fn index_advice(why: &IndexError) -> &'static str {
     match why {
         IndexError::NoSpace(_) => "free some space on its disk",
+        // RocksDB's errors have only a text.
+        IndexError::Failed(text) if text.contains("Read-only file system") => {
+            io_advice(&io::ErrorKind::ReadOnlyFilesystem.into())
+        }
+        IndexError::Failed(text) if text.contains("LOCK: Resource temporarily unavailable") => {
+            "another process uses it: stop that one first"
+        }
         IndexError::Failed(_) => {
             "a damaged index cannot be rebuilt: recreate the brick from its replicas (`brickyard brick --replace` in \
              an empty directory), or extract the files with `brickyard salvage`, which needs no index"

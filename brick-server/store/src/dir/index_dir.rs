@@ -5,22 +5,57 @@
 //! 1. A missing or foreign index is rejected, and the brick stays unchanged (`wrong_indexes_are_refused`).
 //! 2. A move copies the index to `DIR/index.moving`, and exchanges the two names atomically. `DIR/index` is therefore
 //!    always complete, and `DIR/index.moving` is never needed (`interrupted_moves_lose_nothing`).
+//! 3. A copy of a brick's directory has the same link, and neither changes nor deletes that index
+//!    (`copied_brick_leaves_the_index_of_the_original_alone`).
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, symlink};
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use wire::id::StoreId;
 
 use super::error::DirError;
 use super::{INDEX_DIR, LockedDir, at, identify};
+use crate::disk::file::file_name;
 
 /// The new copy of the index before the exchange, and the old one after it. Either can be a link.
 const MOVING: &str = "index.moving";
 /// An empty file in the index has this name, followed by the store id. Indexes of releases up to 0.3.0 have none.
 const OWNER_PREFIX: &str = "owner-";
+/// This file in an index on another disk has the [`fingerprint`] of the directory that uses the index.
+const USER_FILE: &str = "used-by";
+
+/// What tells a brick's directory from a copy of it, and survives a rename or another mount point.
+fn fingerprint(dir: &Path) -> Result<String, DirError> {
+    let data = dir.join(file_name(0));
+    let found = fs::metadata(&data).map_err(at(&data))?;
+    // Some filesystems record no time of creation.
+    let created = found.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    Ok(format!("{} {}\n", found.ino(), created.unwrap_or_default().as_nanos()))
+}
+
+/// Whether another directory uses this index.
+fn is_used_by_another(index: &Path, dir: &Path) -> Result<bool, DirError> {
+    let file = index.join(USER_FILE);
+    match fs::read_to_string(&file) {
+        // A crash during a move can leave the file empty.
+        Ok(user) => Ok(!user.is_empty() && user != fingerprint(dir)?),
+        Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(why) => Err(at(&file)(why)),
+    }
+}
+
+/// The real path of the index, if this directory may change it.
+pub(super) fn writable_index(dir: &Path, store: StoreId) -> Result<PathBuf, DirError> {
+    let index = find_index(dir, store)?;
+    if dir.join(INDEX_DIR).is_symlink() && is_used_by_another(&index, dir)? {
+        return Err(DirError::IndexOfOriginal { dir: dir.to_owned(), index });
+    }
+    Ok(index)
+}
 
 /// Records the brick that an index belongs to, and makes the index's directory durable.
 pub(super) fn claim(index: &Path, store: StoreId) -> Result<(), DirError> {
@@ -85,6 +120,7 @@ pub fn move_index(dir: &Path, to: Option<&Path>) -> Result<PathBuf, DirError> {
         sync(dir)?;
     }
     let moved = copy(&link, elsewhere.as_ref().unwrap_or(&moving), identity.store).and_then(|()| {
+        elsewhere.iter().try_for_each(|new| record_user(new, dir))?;
         renameat_with(CWD, &moving, CWD, &link, RenameFlags::EXCHANGE).map_err(|why| at(&link)(why.into()))
     });
     // The exchange must be durable before the old copy goes.
@@ -93,11 +129,21 @@ pub fn move_index(dir: &Path, to: Option<&Path>) -> Result<PathBuf, DirError> {
     Ok(elsewhere.unwrap_or(link))
 }
 
+fn record_user(index: &Path, dir: &Path) -> Result<(), DirError> {
+    let file = index.join(USER_FILE);
+    fs::write(&file, fingerprint(dir)?).map_err(at(&file))?;
+    sync(&file)?;
+    sync(index)
+}
+
 /// Makes a durable copy of a closed index.
 fn copy(from: &Path, to: &Path, store: StoreId) -> Result<(), DirError> {
     DirBuilder::new().mode(0o700).create(to).map_err(at(to))?;
     for entry in fs::read_dir(from).map_err(at(from))? {
         let entry = entry.map_err(at(from))?;
+        if entry.file_name() == USER_FILE {
+            continue;
+        }
         let file = to.join(entry.file_name());
         fs::copy(entry.path(), &file).map_err(at(&file))?;
         sync(&file)?;
@@ -111,13 +157,20 @@ fn discard_moving(dir: &Path) -> Result<(), DirError> {
     let moving = dir.join(MOVING);
     // An administrator may have linked the brick to that copy since.
     let linked = moving.canonicalize().ok().filter(|copy| !is_same(copy, &dir.join(INDEX_DIR)));
-    for path in linked.iter().chain([&moving]) {
-        match fs::remove_dir_all(path) {
-            Err(why) if why.kind() != io::ErrorKind::NotFound => return Err(at(path)(why)),
-            _ => {}
+    if let Some(copy) = linked
+        && !is_used_by_another(&copy, dir)?
+    {
+        match fs::remove_dir_all(&copy) {
+            Err(why) if why.kind() == io::ErrorKind::ReadOnlyFilesystem => {
+                tracing::warn!(index = %copy.display(), "the old index stays, because its disk is read-only");
+            }
+            removed => removed.map_err(at(&copy))?,
         }
     }
-    Ok(())
+    match fs::remove_dir_all(&moving) {
+        Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed.map_err(at(&moving)),
+    }
 }
 
 /// Whether two paths lead to one directory, through links or bind mounts.

@@ -439,11 +439,13 @@ impl LockedDir {
         let watchdog = backend.watchdog();
         let is_elsewhere = dir.join(INDEX_DIR).is_symlink();
         let watchdog = if is_elsewhere { watchdog.second_disk() } else { watchdog };
-        let index = RocksIndex::open(&find_index(&dir, self.identity.store)?, watchdog.clone())
+        let index_path = index_dir::writable_index(&dir, self.identity.store)?;
+        let index = RocksIndex::open(&index_path, watchdog.clone())
             .map_err(|why| DirError::Index { dir: dir.clone(), why })?;
         create_spill_files(&dir)?;
+        let data = FileDisk::open(&dir, DATA_NAME, &backend).map_err(at(&dir.join(file_name(0))))?;
         let medium = Medium {
-            data: FileDisk::open(&dir, DATA_NAME, &backend).map_err(at(&dir.join(file_name(0))))?,
+            data: data.with_index_in(is_elsewhere.then_some(index_path)),
             journal: open_both(&dir, JOURNAL_FILES, &backend)?,
             spills: open_both(&dir, SPILL_FILES, &backend)?,
             // The owner table gets small, scattered updates, which suit the page cache.

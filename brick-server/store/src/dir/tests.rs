@@ -95,6 +95,21 @@ fn indexes_move_to_a_shared_disk_and_back() {
 }
 
 #[test]
+fn copied_brick_leaves_the_index_of_the_original_alone() {
+    let [root, ssd, second_ssd] = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    let original = brick(&root, 0);
+    move_index(&original, Some(ssd.path())).unwrap();
+    for (chunks, to) in [(1, None), (2, Some(second_ssd.path()))] {
+        let copy = root.path().join(format!("copy{chunks}"));
+        copy_tree(&original, &copy);
+        assert!(matches!(with_store(&copy, |_| ()), Err(DirError::IndexOfOriginal { .. })));
+        move_index(&copy, to).unwrap();
+        check_and_add(&copy, chunks);
+        check_and_add(&original, chunks);
+    }
+}
+
+#[test]
 fn wrong_indexes_are_refused() {
     let [root, ssd] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let [dir, other] = [0, 1].map(|number| brick(&root, number));
@@ -188,8 +203,9 @@ fn full_index_disk_loses_nothing() {
     ssd.empty();
     move_index(&dir, Some(ssd.path())).unwrap();
     ssd.fill();
-    check_and_add(&dir, 1);
-    assert!(with_store(&dir, |store| store.usage().disk_bytes).unwrap() > 16 << 20);
+    let usage = with_store(&dir, |store| store.usage()).unwrap();
+    assert!(usage.disk_bytes > 16 << 20 && usage.growable_bytes == 0, "{usage:?}");
     ssd.empty();
-    check_and_add(&dir, 2);
+    assert!(with_store(&dir, |store| store.usage().growable_bytes).unwrap() > 0);
+    check_and_add(&dir, 1);
 }

@@ -75,7 +75,12 @@ pub struct FileDisk {
     files: RwLock<Vec<OpenFile>>,
     /// Held during a flush, so that a second one does not return while the first is still flushing its writes.
     syncing: Mutex<()>,
+    /// The index of these files, if it is on another disk.
+    index: Option<PathBuf>,
 }
+
+/// With less space on its disk, an index cannot take more entries.
+const INDEX_FULL_BELOW_BYTES: u64 = 4 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Access {
@@ -158,6 +163,13 @@ fn open(path: &Path, access: Access, direct: bool) -> io::Result<OpenFile> {
 }
 
 impl FileDisk {
+    /// The files have no space to grow while the disk of this index is full.
+    #[must_use]
+    pub fn with_index_in(mut self, index: Option<PathBuf>) -> FileDisk {
+        self.index = index;
+        self
+    }
+
     /// Opens the files `NAME.0`, `NAME.1`, ... of a brick. The first must exist.
     ///
     /// # Errors
@@ -197,6 +209,7 @@ impl FileDisk {
             file_bytes,
             backend: backend.clone(),
             access,
+            index: None,
             files: RwLock::default(),
             syncing: Mutex::default(),
         };
@@ -421,7 +434,13 @@ impl Disk for FileDisk {
     }
 
     fn space(&self) -> io::Result<Space> {
-        space_at(&self.dir)
+        let space = space_at(&self.dir)?;
+        match &self.index {
+            Some(index) if space_at(index)?.available_bytes < INDEX_FULL_BELOW_BYTES => {
+                Ok(Space { available_bytes: 0, ..space })
+            }
+            _ => Ok(space),
+        }
     }
 }
 

@@ -318,6 +318,9 @@ fn note_removed(files: &mut Output, journal: &Journal, table: Option<&FileDisk>,
 fn own_index(dir: &Path) -> Result<PathBuf, IndexError> {
     match dir::identify(dir).and_then(|identity| dir::find_index(dir, identity.store)) {
         Err(DirError::OtherIndex { .. }) => Err(IndexError::Failed("it belongs to another brick".to_owned())),
+        Err(DirError::IndexMissing { index, .. }) => {
+            Err(IndexError::Failed(format!("it is missing from {}: is its disk mounted?", index.display())))
+        }
         _ => Ok(dir.join(INDEX_DIR)),
     }
 }
