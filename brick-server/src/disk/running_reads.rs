@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, Weak};
 
 use tokio::sync::{OwnedRwLockWriteGuard, RwLock};
+use tokio::task::coop::unconstrained;
 use wire::chunk::ChunkKey;
 
 use crate::mutex::lock;
@@ -28,7 +29,8 @@ impl RunningReads {
     /// Waits for the earlier reads of these bytes. Later reads wait until the result is dropped.
     pub async fn enter(&self, key: ChunkKey, bytes: Range<u32>) -> OwnedRwLockWriteGuard<()> {
         let ended = Arc::new(RwLock::new(()));
-        let guard = ended.clone().write_owned().await;
+        // The new lock is free. Taking it must not use up the budget of a task that starts many reads.
+        let guard = unconstrained(ended.clone().write_owned()).await;
         let mut earlier = Vec::new();
         {
             let mut all = lock(&self.0);
