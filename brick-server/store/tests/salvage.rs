@@ -177,7 +177,7 @@ fn missing_or_foreign_index_on_another_disk_is_not_used() {
     let [index, foreign] = [&dir, &other].map(|dir| move_index(dir, Some(root.path())).unwrap());
     let assert_salvaged = |name: &str, by_index: bool| {
         let out = root.path().join(name);
-        assert_eq!(run(&dir, &out).by_index, by_index, "{name}");
+        assert_eq!(salvage(&dir, &out, CHUNK, &mut |_| ()).unwrap().by_index, by_index, "{name}");
         let found = tree(&out);
         assert!(files.iter().all(|(path, bytes)| found.get(path) == Some(bytes)), "{name}");
     };
