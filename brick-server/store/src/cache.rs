@@ -26,6 +26,8 @@ use crate::mutex::lock;
 const PROTECTED_SHARE: f64 = 0.75;
 /// The most files whose misses are counted.
 const COUNTED_FILES: usize = 1024;
+/// The blocks that a file may miss in a row before it counts as a stream: 16 MiB.
+const MISSES_BEFORE_SAMPLING: u64 = (16 << 20) / BLOCK as u64;
 /// The distance between the samples of a long pass, in blocks.
 const SAMPLE_EVERY: u64 = 64;
 
@@ -33,8 +35,8 @@ const SAMPLE_EVERY: u64 = 64;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Admission {
     All,
-    /// The file's misses since its last hit fill the unprotected share. More copies would only replace those, and slow the
-    /// stream.
+    /// The file is a stream, which copies would slow. In a small cache, that begins when its misses since its last hit
+    /// fill the unprotected share.
     Samples,
 }
 
@@ -130,7 +132,8 @@ impl ReadCache {
         let earlier = frames.misses.get(&file).filter(|_| hits == 0).map_or(0, |misses| *misses);
         frames.misses.insert(file, earlier + misses);
         let unprotected = frames.by_position.capacity() as f64 * (1.0 - PROTECTED_SHARE);
-        if (earlier as f64) < unprotected { Admission::All } else { Admission::Samples }
+        let is_stream = earlier >= MISSES_BEFORE_SAMPLING.min(unprotected as u64);
+        if is_stream { Admission::Samples } else { Admission::All }
     }
 
     /// Keeps a copy of a verified block. The caller must keep the block from being freed meanwhile.
@@ -219,6 +222,15 @@ mod tests {
                 assert!(all.into_iter().eq((0..=blocks as usize).map(|number| number * BLOCK)));
             }
         }
+    }
+
+    #[test]
+    fn stream_is_sampled_in_a_large_cache_too() {
+        let cache = ReadCache::new(256 << 20);
+        let mib = (1 << 20) / BLOCK as u64;
+        let admitted = (0..40).filter(|_| cache.count_read(Ino(7), 0, mib) == Admission::All);
+        assert_eq!(admitted.count(), 16);
+        assert_eq!(cache.count_read(Ino(7), 1, mib), Admission::All, "a second reader has hit a sample");
     }
 
     #[test]
