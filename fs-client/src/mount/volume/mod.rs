@@ -170,6 +170,11 @@ impl Volume {
         &self.root.path
     }
 
+    /// Whether [`Volume::path`] is the volume's root. A mount or bind mount of a subdirectory shows only a part.
+    pub fn is_whole(&self) -> bool {
+        self.root.ino == self.info.root
+    }
+
     /// The state of the volume when it was opened.
     pub fn info(&self) -> &VolumeInfo {
         &self.info
