@@ -79,6 +79,10 @@ fn the_commands_for_snapshots_work() -> Result<()> {
         ("diff", a_diff_lists_what_its_user_may_see as Case),
         ("restore", a_restore_loses_nothing),
         ("links", a_restore_follows_no_link_of_a_user),
+        ("newest", a_restore_finds_its_snapshots_and_creates_parents),
+        ("place", a_restore_keeps_what_belongs_to_the_place),
+        ("failed", a_failed_restore_changes_nothing),
+        ("versions", the_versions_of_a_file_are_listed),
         ("ranges", a_backup_reads_only_the_changed_ranges_of_a_snapshot),
         ("killed", a_killed_backup_leaves_no_snapshot),
         ("trash", a_command_above_a_volume_names_its_trash),
@@ -165,7 +169,6 @@ fn a_restore_loses_nothing(site: &Site) -> Result<()> {
     site.as_user("cd own; mkdir tree; seq 90000 > tree/large; ln tree/large tree/link; chmod 4755 tree/large; echo old > note")?;
     let before = tree::list(&site.home.join("own/tree"))?;
     site.sh("brickyard snapshot create . a; rm -r own/tree; echo new > own/note")?;
-    site.ensure_refused(0, "brickyard snapshot restore own/tree/large a", "restore it")?;
     site.sh("brickyard snapshot restore own/tree a; test own/tree/large -ef own/tree/link")?;
     tree::ensure_same(&before, &tree::list(&site.home.join("own/tree"))?)?;
 
@@ -177,22 +180,136 @@ fn a_restore_loses_nothing(site: &Site) -> Result<()> {
     )?;
     ensure_lines(&site.sh("cat own/copy own/note own/note.restore-*")?, &["old", "old", "new"])?;
     site.sh("brickyard snapshot restore . a --to whole; cmp whole/own/note own/note")?;
-    Ok(())
+
+    site.as_user(
+        r#"cd own; mkdir into; brickyard snapshot restore note tree --from a --to into
+        cmp note into/note; cmp tree/large into/tree/large
+        for round in 1 2 3; do brickyard snapshot restore note a --replace; done
+        echo long > $(printf %0255d 0)"#,
+    )?;
+    ensure!(site.sh("ls -d own/note.restore-* | wc -l")? == "4");
+    site.sh("brickyard snapshot create . b; brickyard snapshot restore own/000* b --replace")?;
+    ensure_lines(&site.sh("cat own/000*")?, &["long", "long"])
 }
 
 fn a_restore_follows_no_link_of_a_user(site: &Site) -> Result<()> {
     site.sh("mkdir -m 700 secret; echo hidden > secret/file")?;
     site.as_user("ln -s ../secret own/dir")?;
     site.sh("brickyard snapshot create . a")?;
+    for arguments in ["secret/file a --to own/dir/copy", "secret a --to own/dir"] {
+        site.ensure_refused(0, &format!("brickyard snapshot restore {arguments}"), "root follows no link")?;
+    }
     for change in ["true", "rm own/dir; mkdir own/dir"] {
         site.as_user(change)?;
         site.ensure_refused(
             0,
             "brickyard snapshot restore own/dir/file a --to own/copy",
-            "has no own/dir/file",
+            "is a symbolic link",
         )?;
     }
+    site.as_user("cd own; echo text > dir/note; ln -s dir current")?;
+    site.sh("brickyard snapshot create . b; rm own/dir/note")?;
+    ensure_lines(&site.as_user("cd own; brickyard snapshot restore current/note b; cat dir/note")?, &["text"])
+}
+
+fn a_restore_finds_its_snapshots_and_creates_parents(site: &Site) -> Result<()> {
+    const PERMISSIONS: &str = "getfacl own/x own/x/y";
+    site.as_user(
+        "cd own; mkdir -p x/y; chmod 750 x; setfacl -m u:2002:rx x/y; echo 1 | tee x/y/{one,two,three}",
+    )?;
+    let before = site.sh(PERMISSIONS)?;
+    site.sh("brickyard snapshot create . a; rm own/x/y/one; echo 2 > own/x/y/two
+        brickyard snapshot create . b; rm -r own/x; brickyard snapshot create . c")?;
+    site.ensure_refused(0, "brickyard snapshot restore own/x/y/one deleted", "no such snapshot")?;
+    site.ensure_refused(0, "brickyard snapshot restore own/x own/x/y/one", "twice")?;
+    site.ensure_refused(0, "brickyard snapshot restore own/x/y/{one,two} --to own/name", "not a directory")?;
+    let said = site.sh("brickyard snapshot restore own/x/y/{one,two}")?;
+    ensure!(
+        said.contains("one from the snapshot \"a\"") && said.contains("two from the snapshot \"b\""),
+        "{said}"
+    );
+    ensure!(site.sh(PERMISSIONS)? == before);
+    ensure_lines(&site.sh("cat own/x/y/*; ls -A own/x/y")?, &["1", "2", "one", "two"])?;
+    let listed = site.as_user("cd own/x/y; rm one; brickyard snapshot restore one three >&2; ls -A")?;
+    ensure_lines(&listed, &["one", "three", "two"])
+}
+
+fn a_restore_keeps_what_belongs_to_the_place(site: &Site) -> Result<()> {
+    // A storage class refers to the inode, so the inode's number stands for it.
+    const PLACE: &str = "for dir in own own/sub; do
+        stat -c %i $dir; getfacl $dir; getfattr -n user.brickyard.quota $dir; done
+        getfattr -n user.brickyard.trash own/sub";
+    site.as_user("cd own; mkdir sub fixed; echo old | tee sub/file fixed/file; chmod 555 fixed; setfacl -m u:2002:rx sub")?;
+    site.sh("brickyard trash keep own/sub --for 1d --min-age 0s; brickyard snapshot create . a
+        brickyard quota set own --size 9M; brickyard quota set own/sub --size 1M
+        setfacl -x u:2002 own/sub; chmod 750 own/sub; echo kept > own/sub/removed; rm own/sub/removed")?;
+    let before = site.sh(PLACE)?;
+    // The user cannot write beside `own`, and root can.
+    for (uid, expected) in [(NOBODY, "/own/own.restore-"), (0, "/place/own.restore-")] {
+        site.as_user("echo new | tee own/sub/file own/added")?;
+        let done = site.script(uid, "brickyard snapshot restore own a --replace").ok()?;
+        let said = done.text();
+        let replaced = said.strip_prefix("the replaced version is ").context("no path")?;
+        ensure!(replaced.contains(expected), "{said}");
+        ensure!(done.error_text().contains("own/sub keeps its quota"), "{}", done.error_text());
+        ensure!(site.sh(PLACE)? == before && !site.home.join("own/added").exists());
+        let files =
+            site.sh(&format!("cat own/{{sub,fixed}}/file own/sub/.trash/*/removed {replaced}/sub/file"))?;
+        ensure_lines(&files, &["old", "old", "kept", "new"])?;
+        let modes = site.sh(&format!("stat -c '%a %u' own/fixed {replaced}/sub"))?;
+        ensure_lines(&modes, &[format!("555 {NOBODY}").as_str(), format!("750 {NOBODY}").as_str()])?;
+    }
+    site.sh("brickyard trash keep own/sub --for inherit").map(drop)
+}
+
+fn a_failed_restore_changes_nothing(site: &Site) -> Result<()> {
+    const STATE: &str = "find . -printf '%p %i %m %U\\n' | sort; cat own/a own/large/file";
+    site.as_user(
+        "cd own; mkdir -p closed large lost shared/sub; echo old | tee a closed/file lost/file shared/file
+        seq 50000 > large/file",
+    )?;
+    site.sh("install -m 600 /dev/null own/closed/secret; brickyard snapshot create . a
+        rm -r own/lost; echo new | tee own/a own/large/file; brickyard quota set own/large --size 64K
+        chown 0 own/shared; chmod 755 own/shared; echo new > own/shared/sub/added")?;
+    let before = site.sh(STATE)?;
+    // The last case fails after the other paths are in place.
+    for (path, words) in [
+        ("never", "has no own/never"),
+        ("closed", "could not be cloned"),
+        ("large", "do not fit into the quota"),
+        ("shared", "cannot move"),
+    ] {
+        let script = format!("cd own; brickyard snapshot restore a lost/file {path} --from a --replace");
+        let said = site.script(NOBODY, &script).run()?.exited_with(&[1])?.error_text();
+        ensure!(said.contains(words) && said.contains("nothing has changed"), "{path}: {said}");
+        ensure_lines(&site.sh(STATE)?, &Vec::from_iter(before.lines()))?;
+    }
     Ok(())
+}
+
+fn the_versions_of_a_file_are_listed(site: &Site) -> Result<()> {
+    const LIST: &str = "brickyard snapshot list own/file --versions";
+    site.sh("take() { brickyard snapshot create . $1; }; file=own/file
+        take before; echo 1 > $file; take first; take same; ln $file link; take linked
+        touch -r $file stamp; echo 2 > $file; touch -r stamp $file; take hidden
+        chmod 0 own; echo secret > $file; take closed
+        chmod 755 own; echo three > $file; take last; rm $file; take after")?;
+    for (uid, expected) in [(0, "first hidden closed last"), (NOBODY, "first hidden last")] {
+        let list: Value = serde_json::from_str(&site.script(uid, &format!("{LIST} --json")).ok()?.text())?;
+        let versions = list["versions"].as_array().context("no versions")?;
+        let names = versions.iter().filter_map(|version| version["snapshot"].as_str());
+        ensure!(
+            names.eq(expected.split(' ')) && versions[0]["bytes"] == 2 && list["live"] == "missing",
+            "{list}"
+        );
+    }
+    ensure!(
+        site.sh(&format!("brickyard snapshot restore own/file; {LIST}"))?
+            .ends_with("equals the newest version")
+    );
+    ensure!(site.json(&format!("echo four > own/file; {LIST} --json"))?["live"] == "changed");
+    site.ensure_refused(0, "brickyard snapshot list own --versions", "is a directory")?;
+    site.ensure_refused(0, "brickyard snapshot list own/never --versions", "neither")
 }
 
 fn a_command_above_a_volume_names_its_trash(site: &Site) -> Result<()> {

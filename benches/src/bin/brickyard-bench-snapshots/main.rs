@@ -5,6 +5,7 @@
 mod large;
 mod overhead;
 mod taking;
+mod versions;
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -54,6 +55,8 @@ enum Part {
     Writes,
     /// Random reads through 16 layers
     Layers,
+    /// The versions of a file among 256 snapshots
+    Versions,
     /// `cp` of a large file
     Clone,
     /// A mirror's run after 1 MiB has changed
@@ -74,6 +77,7 @@ fn run() -> Result<()> {
             Part::Pause => taking::pause(&mut cluster, &options),
             Part::Writes => overhead::writes(&cluster, &options),
             Part::Layers => overhead::layers(&cluster, &options),
+            Part::Versions => versions::list(&mut cluster, &options),
             Part::Clone => large::copy(&cluster, &options),
             Part::Mirror => large::mirror(&cluster, &options),
         }?;

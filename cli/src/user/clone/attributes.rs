@@ -1,5 +1,6 @@
 //! Gives a copy the owner, extended attributes, ACLs, mode and times of its source.
 
+use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 
 use anyhow::{Context, Result};
@@ -15,13 +16,62 @@ const MAX_XATTR_BYTES: usize = 64 << 10;
 const SETTINGS: &[u8] = b"user.brickyard.";
 
 /// The order matters: `chown` clears set-ID bits and capabilities, and an ACL changes the mode.
-pub(super) fn copy(source: &Node, copy: &Node) -> Result<()> {
+pub fn copy(source: &Node, copy: &Node) -> Result<()> {
     let dropped = copy_owner(source, copy).context("cannot set the owner")?;
     copy_xattrs(source, copy)?;
     if !source.meta.is_symlink() {
         let mode = Mode::from_raw_mode(source.meta.mode()) - dropped;
         fs::chmod(copy.handle(), mode).context("cannot set the mode")?;
     }
+    copy_times(source, copy)
+}
+
+/// Like [`copy`], for a private directory. It stays private if it cannot get the owner and the group, because the
+/// mode would then admit other users.
+pub fn copy_if_same_owner(source: &Node, directory: &Node) -> Result<()> {
+    copy_owner(source, directory).context("cannot set the owner")?;
+    let directory = Node::open(directory, ".")?;
+    if owners(source) == owners(&directory) { copy(source, &directory) } else { Ok(()) }
+}
+
+/// Gives an existing directory the `user.*` attributes and the times of `source`.
+pub fn copy_all_but_permissions(source: &Node, directory: &Node) -> Result<()> {
+    let is_users = |name: &[u8]| name.starts_with(b"user.");
+    let wanted = xattrs(source, is_users)?;
+    let present = xattrs(directory, is_users)?;
+    for name in present.keys().filter(|name| !wanted.contains_key(*name)) {
+        fs::removexattr(directory.handle(), name.as_slice()).context("cannot remove an attribute")?;
+    }
+    for (name, value) in wanted.iter().filter(|(name, value)| present.get(*name) != Some(*value)) {
+        fs::setxattr(directory.handle(), name.as_slice(), value, XattrFlags::empty())
+            .context("cannot set an attribute")?;
+    }
+    copy_times(source, directory)
+}
+
+/// Compares owners, groups, modes and ACLs.
+pub fn have_same_permissions(one: &Node, other: &Node) -> Result<bool> {
+    Ok(owners(one) == owners(other)
+        && one.meta.mode() == other.meta.mode()
+        && xattrs(one, is_acl)? == xattrs(other, is_acl)?)
+}
+
+fn owners(node: &Node) -> (u32, u32) {
+    (node.meta.uid(), node.meta.gid())
+}
+
+fn xattrs(node: &Node, is_wanted: impl Fn(&[u8]) -> bool) -> Result<BTreeMap<Vec<u8>, Vec<u8>>> {
+    let mut all = BTreeMap::new();
+    let mut value = vec![0; MAX_XATTR_BYTES];
+    for name in xattr_names(node)?.into_iter().filter(|name| is_wanted(name.as_slice())) {
+        let length = fs::getxattr(node.handle(), name.as_slice(), &mut value[..])
+            .with_context(|| format!("cannot read the attribute {}", name.escape_ascii()))?;
+        all.insert(name, value[..length].to_vec());
+    }
+    Ok(all)
+}
+
+fn copy_times(source: &Node, copy: &Node) -> Result<()> {
     let meta = &source.meta;
     let times = Timestamps {
         last_access: Timespec { tv_sec: meta.atime(), tv_nsec: meta.atime_nsec() },
@@ -32,8 +82,8 @@ pub(super) fn copy(source: &Node, copy: &Node) -> Result<()> {
 
 /// Returns the set-ID bits that the copy must not get, because they would stand for another owner or group.
 fn copy_owner(source: &Node, copy: &Node) -> Result<Mode, Errno> {
-    let (uid, gid) = (source.meta.uid(), source.meta.gid());
-    if (uid, gid) == (copy.meta.uid(), copy.meta.gid()) {
+    let (uid, gid) = owners(source);
+    if (uid, gid) == owners(copy) {
         return Ok(Mode::empty());
     }
     change_owner(geteuid().is_root(), uid == copy.meta.uid(), |with_user| {

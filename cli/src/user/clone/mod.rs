@@ -2,8 +2,8 @@
 //!
 //! This file checks the arguments. [`tree`] makes the copy, and [`attributes`] gives it the source's metadata.
 
-mod attributes;
-mod tree;
+pub(super) mod attributes;
+pub(super) mod tree;
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
@@ -71,7 +71,7 @@ pub(super) fn create(
 
     // Every new entry is private until it gets the source's mode.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
-    let failures = tree::clone(source, from, parent, name)
+    let failures = tree::clone(source, from, parent, name, &|_| true)
         .with_context(|| format!("cannot clone {} to {}", shown(from), shown(&to)))?;
     // Each file is synced already.
     sync(parent, name).with_context(|| format!("cannot sync {}", shown(&to)))?;
@@ -111,7 +111,7 @@ fn target(options: &CloneOptions, source: &Node) -> Result<(PathBuf, OsString)> 
 }
 
 /// Whether a directory has the flag of `chattr +a`. A user who cannot read the directory cannot find out.
-fn is_append_only(directory: &Node) -> bool {
+pub(super) fn is_append_only(directory: &Node) -> bool {
     directory
         .open_for_reading()
         .is_ok_and(|file| ioctl_getflags(file).is_ok_and(|flags| flags.contains(IFlags::APPEND)))

@@ -27,13 +27,20 @@ const STEP_BYTES: u64 = 1 << 30;
 const MAX_DEPTH: usize = 1000;
 
 /// Clones `source`, which the user calls `path`, to `name` in `parent`. Returns how many entries below it failed.
-pub(super) fn clone(source: &Node, path: &Path, parent: &Node, name: &OsStr) -> Result<u64> {
+/// `is_wanted` gets the path of each entry within the tree.
+pub fn clone(
+    source: &Node,
+    path: &Path,
+    parent: &Node,
+    name: &OsStr,
+    is_wanted: &dyn Fn(&Path) -> bool,
+) -> Result<u64> {
     if !source.meta.is_dir() {
         return clone_leaf(source, parent, name).map(|()| 0);
     }
     let names = source.names()?;
     let root = create_directory(parent, name)?;
-    let mut walk = Walk { source: path, root: &root, links: HashMap::new(), failures: 0 };
+    let mut walk = Walk { source: path, root: &root, is_wanted, links: HashMap::new(), failures: 0 };
     walk.fill((source, names), &root, Path::new(""))?;
     Ok(walk.failures)
 }
@@ -43,6 +50,7 @@ struct Walk<'a> {
     source: &'a Path,
     /// The top directory of the copy.
     root: &'a Node,
+    is_wanted: &'a dyn Fn(&Path) -> bool,
     /// The first copy of each inode that has several names, relative to `root`.
     links: HashMap<(u64, u64), PathBuf>,
     failures: u64,
@@ -53,7 +61,9 @@ impl Walk<'_> {
     fn fill(&mut self, (source, names): (&Node, Vec<OsString>), copy: &Node, below: &Path) -> Result<()> {
         for name in names {
             let below = below.join(&name);
-            if let Err(error) = self.entry(source, copy, &name, &below) {
+            if (self.is_wanted)(&below)
+                && let Err(error) = self.entry(source, copy, &name, &below)
+            {
                 errors::report(&error.context(format!("cannot clone {}", shown(&self.source.join(below)))));
                 self.failures += 1;
             }
@@ -82,7 +92,8 @@ impl Walk<'_> {
     }
 }
 
-fn create_directory(parent: &Node, name: &OsStr) -> Result<Node> {
+/// Creates a directory that only its owner can enter.
+pub fn create_directory(parent: &Node, name: &OsStr) -> Result<Node> {
     fs::mkdirat(parent, name, Mode::RWXU)?;
     open_created(parent, name, FileType::Directory)
 }

@@ -1,9 +1,12 @@
 //! `brickyard snapshot`: takes, lists, holds and deletes the snapshots of a volume. The mount checks who may do that.
 //!
 //! [`diff`] lists what has changed between two snapshots, and [`restore`] clones files out of one.
+//! [`versions`] lists the snapshots in which a file differs. [`paths`] finds a user's path in a snapshot.
 
 mod diff;
+mod paths;
 mod restore;
+mod versions;
 
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
@@ -50,11 +53,14 @@ pub enum Command {
         #[arg(value_name = "NAME", required = true, value_parser = parse_name)]
         names: Vec<Name>,
     },
-    /// List the snapshots of a volume, oldest first
+    /// List the snapshots of a volume or the versions of a file, oldest first
     List {
         /// The volume, or any path in it
-        #[arg(value_name = "DIR", default_value = ".")]
+        #[arg(value_name = "PATH", default_value = ".")]
         dir: PathBuf,
+        /// List only the snapshots in which the file PATH has changed; it may have been removed since
+        #[arg(long)]
+        versions: bool,
         /// Print one JSON object instead of text
         #[arg(long)]
         json: bool,
@@ -70,10 +76,10 @@ pub enum Command {
         #[arg(value_name = "SCHEDULE")]
         schedule: Option<Schedule>,
     },
-    /// Bring back a file or a tree from a snapshot
+    /// Bring back files or trees from a snapshot
     ///
-    /// The copy shares the snapshot's blocks. Nothing is overwritten. Exit code 0: the copy is complete and durable; 1: it
-    /// was rejected, or the listed entries are missing from it.
+    /// The copies share the snapshot's blocks. Nothing is overwritten. Exit code 0: all paths are restored and durable;
+    /// 1: the restore has failed, and the message says whether anything has changed.
     Restore(restore::Options),
     /// List what has changed since a snapshot
     ///
@@ -120,7 +126,8 @@ pub fn run(command: Command) -> Result<ExitCode> {
     match command {
         Command::Create { dir, name } => create(&dir, &name.map_or_else(|| Name::new(now()), Ok)?)?,
         Command::Delete { dir, names } => return Ok(delete(&volume::open(&dir)?, &names)),
-        Command::List { dir, json } => list(&dir, json)?,
+        Command::List { dir, versions: false, json } => list(&dir, json)?,
+        Command::List { dir, versions: true, json } => versions::list(&dir, json)?,
         Command::Schedule { dir, schedule: None } => println!("{}", volume::open(&dir)?.info().schedule),
         Command::Schedule { dir, schedule: Some(schedule) } => {
             let set = volume::open(&dir)?.set_schedule(schedule);
