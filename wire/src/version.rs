@@ -95,6 +95,9 @@ pub const TRASH_KEEPS_ATTRIBUTES: u16 = 5;
 pub const HOST_TOKENS: u16 = 5;
 /// From this cluster version on, a class can [keep small files](crate::meta::Class::keep_below) in its pool for new data.
 pub const SMALL_FILE_RULE: u16 = 5;
+/// From this cluster version on, a mount can measure the [space of snapshots](crate::meta::volume::Descent), and a
+/// snapshot inherits no data of a file that it lacks.
+pub const SNAPSHOT_SPACE: u16 = 5;
 
 /// The release that speaks this version as its newest.
 pub fn release_of(version: u16) -> Option<&'static str> {

@@ -113,7 +113,16 @@ pub async fn answer(
         let Some(blocks) = resolver.descend(layer) else { break };
         let key = ChunkKey { ino: layer.data, index: read.index };
         let _lock = chunks.lock(key).await?;
-        let supplied = resolver.take(&disk.cover(key, blocks).await?);
+        let mut covers = disk.cover(key, blocks).await?;
+        if matches!(read.query, LayerQuery::Unshared(_)) {
+            // Such a query begins at block 0.
+            for block in disk.run(move |store| store.shared_blocks(key)).await? {
+                if let Some(cover) = covers.get_mut(block as usize) {
+                    *cover = Cover::Hole;
+                }
+            }
+        }
+        let supplied = resolver.take(&covers);
         match read.query.bytes() {
             Some(_) => parts.extend(read_parts(disk, chunks, key, &supplied).await?),
             None => data.extend(supplied),
@@ -123,7 +132,7 @@ pub async fn answer(
     let extents = match read.query {
         LayerQuery::Bytes(_) => return Ok((BrickReply::Done, payload)),
         LayerQuery::Covered | LayerQuery::CoveredBytes(_) => resolver.covered(),
-        LayerQuery::Data => {
+        LayerQuery::Data | LayerQuery::Unshared(_) => {
             data.sort_unstable_by_key(|extent| extent.offset);
             joined(data)
         }

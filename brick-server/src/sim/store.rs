@@ -474,6 +474,12 @@ impl ChunkStore for SimStore {
         Ok(state.live.get(&key).map(Chunk::mask).unwrap_or_default())
     }
 
+    /// A clone is a copy here.
+    fn shared_blocks(&self, _: ChunkKey) -> Result<Vec<u32>, StoreError> {
+        lock(&self.state).check()?;
+        Ok(Vec::new())
+    }
+
     fn cover(
         &self,
         key: ChunkKey,

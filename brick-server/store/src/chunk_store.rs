@@ -358,6 +358,12 @@ pub trait ChunkStore: Send + Sync + 'static {
     /// [`StoreError::Failed`].
     fn mask(&self, key: ChunkKey) -> Result<Mask, StoreError>;
 
+    /// The numbers of a chunk's blocks that it shares with another chunk, after a clone or a merge.
+    ///
+    /// # Errors
+    /// [`StoreError::Failed`].
+    fn shared_blocks(&self, key: ChunkKey) -> Result<Vec<u32>, StoreError>;
+
     /// What a chunk has in each of these blocks. The list stops at the end of the chunk, or earlier if the other blocks
     /// are clear. It is `None` only if a lookup in memory is not enough.
     ///

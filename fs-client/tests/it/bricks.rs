@@ -173,7 +173,7 @@ impl FakeBrick {
         let payload = Bytes::copy_from_slice(&shown.data[bytes]);
         match read.query {
             LayerQuery::Bytes(_) => return (BrickReply::Done, payload),
-            LayerQuery::Data => {}
+            LayerQuery::Data | LayerQuery::Unshared(_) => {}
             LayerQuery::Covered | LayerQuery::CoveredBytes(_) => {
                 shown.blocks.extend(&shown.mask);
                 // A layer covers whole blocks.

@@ -5,7 +5,7 @@ use tracing::warn;
 use wire::meta::volume::{SnapshotStatus, VolumeRequest};
 use wire::meta::{FsReply, FsRequest};
 use wire::status::Status;
-use wire::version::{Added, SNAPSHOTS};
+use wire::version::{Added, SNAPSHOT_SPACE, SNAPSHOTS};
 
 use crate::coherence::requests::dispatch::RequestHeader;
 use crate::command::{Caller, Op, Outcome};
@@ -13,8 +13,8 @@ use crate::context::Context;
 use crate::error::Error;
 use crate::snapshots::Snapshots;
 use crate::snapshots::loops::schedules::take_due;
-use crate::snapshots::replicated::queries;
 use crate::snapshots::replicated::schedules::suspends;
+use crate::snapshots::replicated::{queries, space};
 use crate::txn::TxnResult;
 
 fn query(ctx: &Context, request: &FsRequest) -> TxnResult<FsReply> {
@@ -85,6 +85,8 @@ impl Snapshots {
             return Ok(SnapshotStatus::default());
         }
         let workers = self.coherence.sessions().workers(Instant::now()).len() as u64;
-        Ok(SnapshotStatus { workers, ..queries::status(&*self.ctx.db, self.ctx.read_clock().time)? })
+        let is_measured = self.ctx.map().version() >= SNAPSHOT_SPACE;
+        let returning = is_measured.then(|| space::returning(&*self.ctx.db)).transpose()?.into();
+        Ok(SnapshotStatus { workers, returning, ..queries::status(&*self.ctx.db, self.ctx.read_clock().time)? })
     }
 }

@@ -96,6 +96,8 @@ pub struct SealedLayer {
     pub overwrites: Since<5, Overwrites>,
     /// The blocks that its last [pruning](crate::jobs::replicated::prunes) frees or has freed.
     pub pruned: Since<5, Ranges>,
+    /// The data number that its last merge has retired. Those chunks share blocks with it until they are freed.
+    pub retired: Since<5, Option<Ino>>,
 }
 
 impl SealedLayer {
@@ -344,6 +346,7 @@ mod tests {
                 written: Since::default(),
                 overwrites: Since::default(),
                 pruned: Since::default(),
+                retired: Since::default(),
             },
             "01050001090280804004030107ac0208010307",
         );

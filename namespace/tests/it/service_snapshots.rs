@@ -168,10 +168,9 @@ async fn deleted_snapshot_is_merged_by_a_worker() {
     let [left] = merged.layers[..] else { panic!("{merged:?}") };
     assert!(left.is_same(&Layer::base(upper.data, granted.attr.layout)), "{left:?}");
     assert_eq!(cluster.truncated_by(upper.data, 0), BTreeSet::new());
-    assert_eq!(
-        *cluster.status().await.snapshots,
-        SnapshotStatus { volumes: 1, workers: 1, ..Default::default() }
-    );
+    let mut status = cluster.status().await.snapshots.0;
+    assert_eq!(status.returning.0.take().unwrap_or_default().max_bytes, 0);
+    assert_eq!(status, SnapshotStatus { volumes: 1, workers: 1, ..Default::default() });
     cluster.assert_consistent().await;
 }
 

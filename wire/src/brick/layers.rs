@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::{Extent, Remote};
 use crate::chunk::{BLOCK_BYTES, ChunkKey, MAX_CHUNK_BYTES, MAX_IO_BYTES};
 use crate::layer::ChunkLayer;
+use crate::version::Added;
 
 /// A write or a hole punch in a layer that lies over others. It adds every block that it touches to the chunk's [`Mask`].
 ///
@@ -107,6 +108,8 @@ pub enum LayerQuery {
     /// As `Bytes`, above layers that other bricks have. The reply also lists the covered blocks of the range.
     /// -> `Extents`
     CoveredBytes(Extent),
+    /// As `Data`, without the blocks that this replica shares with another chunk. -> `Extents`
+    Unshared(Added<5, ()>),
 }
 
 impl LayerQuery {
@@ -114,7 +117,7 @@ impl LayerQuery {
     pub fn bytes(self) -> Option<Extent> {
         match self {
             LayerQuery::Bytes(range) | LayerQuery::CoveredBytes(range) => Some(range),
-            LayerQuery::Data | LayerQuery::Covered => None,
+            LayerQuery::Data | LayerQuery::Covered | LayerQuery::Unshared(_) => None,
         }
     }
 }

@@ -20,6 +20,7 @@ use crate::disk::{BLOCK, Disk, ServiceTime};
 use crate::index::Index;
 use crate::index::pieces::PieceDigest;
 use crate::index::record::{GROUP_BLOCKS, Header};
+use crate::mutex::lock;
 use crate::{
     ChunkStore, Cover, Lookup, PathRewrite, PlannedRead, Prepared, Pressure, ReadBytes, ReadRing, Staged,
     StoreCounters, StoreError, TRUNCATION_STEP, Truncated, Usage, checksum,
@@ -239,6 +240,14 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
         self.check()?;
         let _shared = self.read_lock(key);
         self.mask_of(key)
+    }
+
+    fn shared_blocks(&self, key: ChunkKey) -> Result<Vec<u32>, StoreError> {
+        self.check()?;
+        let _shared = self.read_lock(key);
+        let slots = self.all_slots(key)?;
+        let blocks = lock(&self.blocks);
+        Ok(slots.iter().filter(|(_, slot)| blocks.is_shared(slot.position)).map(|(block, _)| *block).collect())
     }
 
     fn cover(

@@ -213,6 +213,7 @@ pub fn add_target(
         written: Default::default(),
         overwrites: Default::default(),
         pruned: Default::default(),
+        retired: Default::default(),
     };
     layers::put_layer(txn, target, &copy).map(|()| target)
 }

@@ -14,6 +14,7 @@
 use wire::job::{MergeTask, Task};
 use wire::layer::Placement;
 use wire::map::ClusterMap;
+use wire::version::SNAPSHOT_SPACE;
 
 use crate::bricks::replicated::truncations;
 use crate::error::Error;
@@ -141,7 +142,9 @@ pub fn finish(
         ..upper
     };
     layers::put_layer(txn, lower_id, &retired)?;
-    layers::put_layer(txn, upper_id, &SealedLayer { data: destination.data, backing, written, ..retired })?;
+    let mut merged = SealedLayer { data: destination.data, backing, written, ..retired };
+    *merged.retired = (txn.map.version() >= SNAPSHOT_SPACE).then_some(source.data);
+    layers::put_layer(txn, upper_id, &merged)?;
 
     let now = layers::new_ticket(txn);
     layers::release(txn, lower_id, now)?;

@@ -9,6 +9,7 @@ pub mod lifecycle;
 pub mod queries;
 pub mod rollback;
 pub mod schedules;
+pub mod space;
 pub mod volumes;
 
 use wire::meta::volume::{VolumeReply, VolumeRequest};
@@ -30,7 +31,8 @@ pub fn apply(txn: &mut Txn<'_>, request: &VolumeRequest) -> TxnResult<VolumeRepl
         VolumeRequest::Find { .. }
         | VolumeRequest::List { .. }
         | VolumeRequest::Snapshots { .. }
-        | VolumeRequest::Diff(_) => Err(Status::Malformed.into()),
+        | VolumeRequest::Diff(_)
+        | VolumeRequest::Families(_) => Err(Status::Malformed.into()),
     }
 }
 

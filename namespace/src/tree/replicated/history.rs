@@ -19,6 +19,7 @@ use bytes::Bytes;
 use wire::id::{Ino, SnapshotId};
 use wire::layout::FileLayout;
 use wire::meta::volume::SnapshotRef;
+use wire::version::SNAPSHOT_SPACE;
 
 use crate::config::DEEP_LAYERS;
 use crate::error::Error;
@@ -248,8 +249,11 @@ fn save_stack(txn: &mut Txn<'_>, snapshot: SnapshotRef, ino: Ino, inode: &mut In
     save(txn, snapshot, &key, Some(encode(&stack)?))
 }
 
-/// Whether an inode has got its first link after a snapshot, as an unnamed file can.
-fn had_no_link(state: &dyn Read, ino: Ino, snapshot: SnapshotId) -> Result<bool, Error> {
+/// Whether an inode has got its first link after a snapshot, as an unnamed file or one with a reserved number can.
+///
+/// # Errors
+/// The state cannot be read.
+pub fn had_no_link(state: &dyn Read, ino: Ino, snapshot: SnapshotId) -> Result<bool, Error> {
     Ok(matches!(first_saved(state, &keys::back_link(ino), snapshot)?, Some((_, None))))
 }
 
@@ -275,7 +279,10 @@ pub fn prune(
     let Some(stored) = txn.get(&history_key)? else { return Ok(()) };
     let value = decode_value(&history_key, &stored)?;
     let backing = backing_of(key, &value)?;
+    let needs_link = backing.is_some() && txn.map.version() >= SNAPSHOT_SPACE;
     let heir = match previous.filter(|previous| predates(ino, previous.id)) {
+        // It would keep data that it does not show (`older_snapshot_keeps_no_file_that_it_lacks`).
+        Some(previous) if needs_link && had_no_link(txn, ino, previous.id)? => None,
         Some(previous) => {
             first_saved(txn, key, previous.id)?.filter(|(by, _)| *by == snapshot).map(|_| previous)
         }

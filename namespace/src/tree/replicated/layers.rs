@@ -163,6 +163,7 @@ pub fn seal(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode) -> TxnResult<Option<
         written: std::mem::take(&mut inode.epochs),
         overwrites: std::mem::take(&mut inode.overwrites),
         pruned: Default::default(),
+        retired: Default::default(),
     };
     let sealed = Backing { layer: LayerId(next_number(txn)), limit: inode.size };
     set_stack(txn, ino, inode, Stack { top: None, backing: Some(sealed) })?;

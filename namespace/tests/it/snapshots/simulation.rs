@@ -9,6 +9,7 @@
 mod class_rules;
 mod classes;
 mod freeing;
+mod space;
 
 use std::collections::{BTreeMap, BTreeSet};
 

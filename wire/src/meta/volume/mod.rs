@@ -7,6 +7,7 @@ mod diff;
 mod read;
 mod request;
 mod schedule;
+mod space;
 
 use std::collections::BTreeSet;
 
@@ -15,11 +16,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{Ino, SnapshotId};
 use crate::meta::{Name, Timestamp};
+use crate::version::Since;
 
 pub use diff::{DiffPage, DiffRequest, Difference, EntryChange, InodeChange};
 pub use read::{SnapshotQuery, SnapshotRead};
 pub use request::{NewSnapshot, VolumeRejection, VolumeReply, VolumeRequest};
 pub use schedule::{Period, Schedule, ScheduleError};
+pub use space::{Descent, Families, FamiliesRequest, FamilyLayer, Returning, SavedVersion, Shown};
 
 /// The unlisted directory in a volume's root through which mounts show the snapshots.
 pub const SNAPSHOTS_NAME: &[u8] = b".snapshots";
@@ -128,4 +131,6 @@ pub struct SnapshotStatus {
     pub overdue: Vec<VolumeInfo>,
     /// The holds that have passed their deadlines, at most 64. That is how a mirror that lags shows.
     pub late_holds: Vec<LateHold>,
+    /// The space that is still to return. It is unknown until the upgrade is finalized.
+    pub returning: Since<5, Option<Returning>>,
 }

@@ -4,11 +4,12 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    DiffPage, DiffRequest, MAX_HOLDS, MAX_SNAPSHOT_NAME_BYTES, MAX_SNAPSHOTS, MAX_VOLUMES, Schedule,
+    DiffPage, DiffRequest, Families, FamiliesRequest, MAX_HOLDS, MAX_SNAPSHOT_NAME_BYTES, MAX_SNAPSHOTS, MAX_VOLUMES, Schedule,
     SnapshotInfo, SnapshotRef, VolumeInfo,
 };
 use crate::id::Ino;
 use crate::meta::Name;
+use crate::version::Added;
 
 /// The parameters of a new snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,12 +74,14 @@ pub enum VolumeRequest {
     },
     /// Compares two snapshots. -> `Diff`
     Diff(DiffRequest),
+    /// Lists the layers that the snapshots of a volume keep. -> `Families`
+    Families(Added<5, FamiliesRequest>),
 }
 
 impl VolumeRequest {
     /// Whether it goes through the log.
     pub fn is_mutation(&self) -> bool {
-        !matches!(self, Self::Find { .. } | Self::List { .. } | Self::Snapshots { .. } | Self::Diff(_))
+        !matches!(self, Self::Find { .. } | Self::List { .. } | Self::Snapshots { .. } | Self::Diff(_) | Self::Families(_))
     }
 
     /// The inode that the request is about.
@@ -94,6 +97,7 @@ impl VolumeRequest {
                 Some(snapshot.volume)
             }
             Self::Diff(diff) => Some(diff.volume),
+            Self::Families(request) => Some(request.0.volume),
             Self::List { .. } => None,
         }
     }
@@ -116,6 +120,8 @@ pub enum VolumeReply {
     Snapshots(Vec<SnapshotInfo>),
     /// A page of differences.
     Diff(DiffPage),
+    /// A page of layers.
+    Families(Added<5, Families>),
 }
 
 impl From<VolumeRejection> for VolumeReply {
