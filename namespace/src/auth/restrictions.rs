@@ -264,7 +264,9 @@ impl Guard<'_> {
             }
             VolumeRequest::Find { ino } => self.require_reachable(*ino),
             VolumeRequest::Snapshots { volume } => self.require_related(*volume),
-            VolumeRequest::List { .. } | VolumeRequest::Diff(_) | VolumeRequest::Families(_) => allow(!self.restrictions.hides_files()),
+            VolumeRequest::List { .. } | VolumeRequest::Diff(_) | VolumeRequest::Families(_) => {
+                allow(!self.restrictions.hides_files())
+            }
         }
     }
 

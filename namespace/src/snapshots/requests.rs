@@ -87,6 +87,10 @@ impl Snapshots {
         let workers = self.coherence.sessions().workers(Instant::now()).len() as u64;
         let is_measured = self.ctx.map().version() >= SNAPSHOT_SPACE;
         let returning = is_measured.then(|| space::returning(&*self.ctx.db)).transpose()?.into();
-        Ok(SnapshotStatus { workers, returning, ..queries::status(&*self.ctx.db, self.ctx.read_clock().time)? })
+        Ok(SnapshotStatus {
+            workers,
+            returning,
+            ..queries::status(&*self.ctx.db, self.ctx.read_clock().time)?
+        })
     }
 }

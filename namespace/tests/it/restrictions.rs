@@ -331,7 +331,10 @@ fn restrictions_apply_in_snapshots() {
     world.expect(below(own), DENIED, [data(moved), grant(moved), restore(moved)]);
     world.expect(below(volume), Ok(()), [data(moved)]);
     world.expect(below(elsewhere), DENIED, [data(mine), manage(VolumeRequest::Snapshots { volume })]);
-    let families = VolumeRequest::Families(Added(wire::meta::volume::FamiliesRequest { volume, from: Default::default() }));
+    let families = VolumeRequest::Families(Added(wire::meta::volume::FamiliesRequest {
+        volume,
+        from: Default::default(),
+    }));
     world.expect(NO_ROOT, DENIED, [manage(families.clone())]);
     world.expect(below(volume), DENIED, [manage(families)]);
     // A write without the lease would change the snapshot.

@@ -103,6 +103,7 @@ mod salvage;
 mod scheduler_rollback;
 mod schedulers;
 mod snapshot_commands;
+mod snapshot_space;
 mod snapshots;
 mod sparse;
 mod suites;

@@ -247,7 +247,11 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
         let _shared = self.read_lock(key);
         let slots = self.all_slots(key)?;
         let blocks = lock(&self.blocks);
-        Ok(slots.iter().filter(|(_, slot)| blocks.is_shared(slot.position)).map(|(block, _)| *block).collect())
+        Ok(slots
+            .iter()
+            .filter(|(_, slot)| blocks.is_shared(slot.position))
+            .map(|(block, _)| *block)
+            .collect())
     }
 
     fn cover(

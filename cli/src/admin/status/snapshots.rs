@@ -7,7 +7,7 @@ use dashboard::finding::Kind;
 use dashboard::storage::{Problem, Snapshots};
 use files::units;
 use serde_json::{Value, json};
-use wire::meta::volume::SnapshotStatus;
+use wire::meta::volume::{Returning, SnapshotStatus};
 
 use crate::term::show::{self, counted};
 use crate::user::volume;
@@ -55,13 +55,28 @@ pub(super) fn observed(status: &SnapshotStatus) -> Snapshots {
     Snapshots { volumes, snapshots, deleting, merges, problems: problems(status) }
 }
 
+/// A line about the space that is still to return, if there may be any.
+fn returning_as_text(returning: Returning) -> String {
+    let Returning { layers, max_bytes, is_partial } = returning;
+    if layers == 0 && !is_partial {
+        return String::new();
+    }
+    format!(
+        "up to {} of file data is still to return from {}{}\n",
+        units::size(max_bytes),
+        counted(layers, "old version of a file", "old versions of files"),
+        if is_partial { "; further versions are not counted" } else { "" }
+    )
+}
+
 /// It is empty for a cluster that uses none of this.
 pub(super) fn as_text(status: &SnapshotStatus) -> String {
-    if status.volumes + status.deleting + status.merges == 0 {
+    let returning = returning_as_text(status.returning.0.unwrap_or_default());
+    if status.volumes + status.deleting + status.merges == 0 && returning.is_empty() {
         return String::new();
     }
     let summary = format!(
-        "\n{}, {}, {} being freed, {} pending\n",
+        "\n{}, {}, {} being freed, {} pending\n{returning}",
         counted(status.volumes, "volume", "volumes"),
         counted(status.snapshots, "snapshot", "snapshots"),
         status.deleting,
@@ -72,12 +87,16 @@ pub(super) fn as_text(status: &SnapshotStatus) -> String {
 
 pub(super) fn as_json(status: &SnapshotStatus) -> Value {
     let lag = |((path, name), age_s): ((String, String), u64)| json!({ "path": path, "name": name, "age_s": age_s });
+    let returning = status.returning.0.map(|Returning { layers, max_bytes, is_partial }| {
+        json!({ "max_bytes": max_bytes, "versions": layers, "partial": is_partial })
+    });
     json!({
         "volumes": status.volumes,
         "snapshots": status.snapshots,
         "deleting": status.deleting,
         "merges": status.merges,
         "workers": status.workers,
+        "returning": returning,
         "overdue": Vec::from_iter(status.overdue.iter().map(volume::as_json)),
         "lagging_mirrors": Vec::from_iter(lagging_mirrors(status).into_iter().map(lag)),
     })
@@ -102,6 +121,7 @@ mod tests {
             volumes: 2,
             snapshots: 9,
             merges: 1,
+            returning: Some(Returning { layers: 3, max_bytes: 8192, is_partial: false }).into(),
             overdue: vec![VolumeInfo {
                 root: Ino(7),
                 path,
@@ -120,6 +140,10 @@ mod tests {
         let expected = [
             String::new(),
             "2 volumes, 9 snapshots, 0 being freed, 1 merge pending".to_owned(),
+            format!(
+                "up to {} of file data is still to return from 3 old versions of files",
+                units::size(8192)
+            ),
             format!("the scheduled snapshot of /data is {} late", units::duration(600)),
             format!("the mirror `b` of /home has made no complete copy for {}", units::duration(7200)),
             "deleted snapshots keep their space, because no mount with an unrestricted credential runs"

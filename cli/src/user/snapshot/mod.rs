@@ -6,6 +6,7 @@
 mod diff;
 mod paths;
 mod restore;
+mod space;
 mod versions;
 
 use std::io::ErrorKind;
@@ -86,6 +87,11 @@ pub enum Command {
     /// Each line begins with + (added), - (removed), M (modified) or R (renamed). Only root sees renames, and only between
     /// two snapshots.
     Diff(diff::Options),
+    /// Show how much space the deletion of each snapshot would free
+    ///
+    /// The figure is the file data that no other snapshot and no live file has, in one copy. Deleting several snapshots can
+    /// free more than their sum.
+    Space(space::Options),
     /// Keep a snapshot from being deleted, also by its schedule (root, and the volume's owner for own snapshots)
     Hold(HoldOptions),
     /// Release a hold
@@ -135,6 +141,7 @@ pub fn run(command: Command) -> Result<ExitCode> {
         }
         Command::Restore(options) => restore::run(&options)?,
         Command::Diff(options) => return diff::run(&options),
+        Command::Space(options) => return space::run(&options),
         Command::Hold(HoldOptions { dir, name, tag }) => {
             let volume = volume::open(&dir)?;
             volume.hold(find(&volume, &name)?.id, &tag).with_context(|| format!("cannot hold {name:?}"))?;

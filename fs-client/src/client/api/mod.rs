@@ -19,6 +19,7 @@ mod quotas;
 mod read;
 mod seek;
 mod shutdown;
+mod snapshot_space;
 mod space;
 mod sync;
 mod trash;
@@ -181,6 +182,11 @@ impl Client {
     /// Tells the client how to find out that its mount has left its mount point. The first mount counts.
     pub(crate) fn follow_mount(&self, is_detached: impl Fn() -> bool + Send + Sync + 'static) {
         self.rpc().is_detached.get_or_init(|| Box::new(is_detached));
+    }
+
+    /// Whether the credential keeps the client from reading some files.
+    pub(crate) fn hides_files(&self) -> bool {
+        self.rpc().needs_grants()
     }
 
     /// The current session.

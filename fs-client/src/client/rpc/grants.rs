@@ -48,7 +48,7 @@ impl Grants {
 
 impl Rpc {
     /// Whether bricks demand grants from this client, once the cluster has them.
-    pub(super) fn needs_grants(&self) -> bool {
+    pub(crate) fn needs_grants(&self) -> bool {
         self.net.holder().restrictions.hides_files()
     }
 

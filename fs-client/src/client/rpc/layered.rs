@@ -210,6 +210,17 @@ impl Rpc {
         Ok(union(covered))
     }
 
+    /// Answers a query for extents about the top layer alone, which has the file's layout.
+    pub(crate) async fn ask_top(
+        &self,
+        stack: &Stack,
+        index: u64,
+        query: LayerQuery,
+    ) -> Result<Vec<Extent>, Error> {
+        let top = ChunkLayer { data: stack.top().data, visible_bytes: stack.layout.chunk_bytes };
+        extents_of(self.ask_layers(stack, stack.layout, &[top], index, query).await?)
+    }
+
     /// What lies below these blocks of the top layer, which has the file's layout.
     pub(crate) async fn below(&self, stack: &Stack, index: u64, blocks: Range<u32>) -> Result<Below, Error> {
         let runs = stack.runs(index);

@@ -2,7 +2,7 @@
 //!
 //! | request | users |
 //! |---|---|
-//! | find a volume, list its snapshots | all who can search the directory |
+//! | find a volume, list or measure its snapshots | all who can search the directory |
 //! | take a snapshot | root and the owner of the volume's root; all for a name that begins with `job-`, without a hold |
 //! | delete a snapshot | root and the user who took it |
 //! | hold or release a snapshot | root, and the owner of the volume's root if the owner took it |
@@ -81,9 +81,12 @@ impl User<'_> {
                 self.require_owner(snapshot.volume).await?;
                 self.require_taker(*snapshot).await
             }
-            V::Create { .. } | V::Remove { .. } | V::Schedule { .. } | V::List { .. } | V::Diff(_) => {
-                self.require_root()
-            }
+            V::Create { .. }
+            | V::Remove { .. }
+            | V::Schedule { .. }
+            | V::List { .. }
+            | V::Diff(_)
+            | V::Families(_) => self.require_root(),
         }
     }
 

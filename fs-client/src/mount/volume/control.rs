@@ -85,6 +85,7 @@ impl ControlHandle {
 pub(in crate::mount) async fn run(user: User<'_>, dir: Ino, call: Call) -> Outcome {
     match call {
         Call::Volume(request) => user.request(request).await.map(Answer::Volume),
+        Call::Space { from } => super::space::measure(user, dir, from).await,
         Call::Paths { snapshot, ino } => {
             user.require_root()?;
             Ok(Answer::Paths(user.client.paths_in_snapshot((dir, snapshot), ino).await?))

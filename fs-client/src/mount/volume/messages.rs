@@ -1,13 +1,14 @@
 //! The messages between a program and a [control file](super::control). The two may be of different releases, so a new
 //! variant goes last.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use wire::id::{Ino, SnapshotId};
 use wire::meta::MAX_NAME_BYTES;
-use wire::meta::volume::{VolumeReply, VolumeRequest};
+use wire::meta::volume::{SavedVersion, VolumeReply, VolumeRequest};
 
 use super::VolumeError;
 use crate::mount::kernel::VOLUME_CALL_BYTES;
@@ -24,6 +25,8 @@ pub(in crate::mount) enum Call {
     Paths { snapshot: SnapshotId, ino: Ino },
     /// -> `Ranges`
     ChangedRanges { from: SnapshotId, to: SnapshotId, ino: Ino, bytes: Range<u64> },
+    /// -> `Space`
+    Space { from: SavedVersion },
 }
 
 /// The reply to a call that has succeeded.
@@ -32,6 +35,7 @@ pub(in crate::mount) enum Answer {
     Volume(VolumeReply),
     Paths(Vec<Bytes>),
     Ranges(Vec<Range<u64>>),
+    Space { frees_bytes: BTreeMap<SnapshotId, u64>, next: Option<SavedVersion> },
 }
 
 /// What a program reads from the control file after its call.

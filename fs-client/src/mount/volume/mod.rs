@@ -6,11 +6,13 @@
 //! | `messages` | the calls and their replies |
 //! | `control` | the mount's side: the file that takes the calls |
 //! | `access` | which user may make which call |
+//! | `space` | both sides of the call that measures the snapshots |
 
 mod access;
 pub(super) mod control;
 mod error;
 mod messages;
+mod space;
 
 use std::fs::File;
 use std::io::Read;

@@ -61,7 +61,8 @@ struct Search<'a> {
 
 impl<'a> Search<'a> {
     fn new(state: &'a dyn Read) -> Result<Self, Error> {
-        let volumes = deleted(state)?.into_iter().map(|(_, snapshot)| (snapshot.id, snapshot.volume)).collect();
+        let volumes =
+            deleted(state)?.into_iter().map(|(_, snapshot)| (snapshot.id, snapshot.volume)).collect();
         Ok(Self { state, volumes, visible: BTreeMap::new(), records: 0 })
     }
 
@@ -250,7 +251,8 @@ pub fn page(state: &dyn Read, request: &FamiliesRequest) -> TxnResult<VolumeRepl
 /// The state cannot be read.
 pub fn returning(state: &dyn Read) -> Result<Returning, Error> {
     let mut search = Search::new(state)?;
-    let versions = saved_versions(state, search.volumes.keys().copied(), SavedVersion::default(), STATUS_LAYERS)?;
+    let versions =
+        saved_versions(state, search.volumes.keys().copied(), SavedVersion::default(), STATUS_LAYERS)?;
     let released = state.page(keys::RELEASED_LAYERS, &keys::after(keys::RELEASED_LAYERS), STATUS_LAYERS)?;
     let merges = jobs::page(state, JobKey { queue: Queue::Merges, number: 0 }, STATUS_LAYERS)?;
     let is_partial = [versions.len(), released.len(), merges.len()].contains(&STATUS_LAYERS);
@@ -270,7 +272,8 @@ pub fn returning(state: &dyn Read) -> Result<Returning, Error> {
         if readers.iter().all(|reader| reader.bytes.end < layer.size) {
             let bytes = if layer.allocated_bytes > 0 { layer.allocated_bytes } else { layer.size };
             returning.layers += 1;
-            returning.max_bytes = returning.max_bytes.saturating_add(bytes.next_multiple_of(BLOCK_BYTES.into()));
+            returning.max_bytes =
+                returning.max_bytes.saturating_add(bytes.next_multiple_of(BLOCK_BYTES.into()));
         }
     }
     Ok(returning)

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    DiffPage, DiffRequest, Families, FamiliesRequest, MAX_HOLDS, MAX_SNAPSHOT_NAME_BYTES, MAX_SNAPSHOTS, MAX_VOLUMES, Schedule,
-    SnapshotInfo, SnapshotRef, VolumeInfo,
+    DiffPage, DiffRequest, Families, FamiliesRequest, MAX_HOLDS, MAX_SNAPSHOT_NAME_BYTES, MAX_SNAPSHOTS,
+    MAX_VOLUMES, Schedule, SnapshotInfo, SnapshotRef, VolumeInfo,
 };
 use crate::id::Ino;
 use crate::meta::Name;
@@ -81,7 +81,14 @@ pub enum VolumeRequest {
 impl VolumeRequest {
     /// Whether it goes through the log.
     pub fn is_mutation(&self) -> bool {
-        !matches!(self, Self::Find { .. } | Self::List { .. } | Self::Snapshots { .. } | Self::Diff(_) | Self::Families(_))
+        !matches!(
+            self,
+            Self::Find { .. }
+                | Self::List { .. }
+                | Self::Snapshots { .. }
+                | Self::Diff(_)
+                | Self::Families(_)
+        )
     }
 
     /// The inode that the request is about.

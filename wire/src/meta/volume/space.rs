@@ -96,7 +96,10 @@ impl Descent {
         for Shown { bytes, snapshot } in disjoint(&shown) {
             if let Some(below) = layer.below {
                 let gaps = covered.gaps_in(bytes.start..bytes.end.min(layer.inherited().end));
-                self.0.entry(below).or_default().extend(gaps.into_iter().map(|bytes| Shown { bytes, snapshot }));
+                self.0
+                    .entry(below)
+                    .or_default()
+                    .extend(gaps.into_iter().map(|bytes| Shown { bytes, snapshot }));
             }
             if let Some(snapshot) = snapshot {
                 sole.entry(snapshot).or_default().insert(bytes);

@@ -39,7 +39,8 @@ fn predicted(site: &mut Simulation) -> Counts {
         let mut descent = Descent::default();
         for member in &family {
             let stored = site.bricks.chunks_of(member.layer.data);
-            let covered: Ranges = stored.iter().map(|(index, _)| index * CHUNK..(index + 1) * CHUNK).collect();
+            let covered: Ranges =
+                stored.iter().map(|(index, _)| index * CHUNK..(index + 1) * CHUNK).collect();
             for (snapshot, sole) in descent.step(member, &covered) {
                 for (index, value) in &stored {
                     if *value != 0 && sole.overlaps(index * CHUNK..index * CHUNK + 1) {
