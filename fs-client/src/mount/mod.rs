@@ -30,6 +30,7 @@ mod recheck;
 mod rollback_attribute;
 mod root;
 mod same_call;
+mod settings_attribute;
 mod sqlite;
 mod table;
 mod trash;

@@ -1,6 +1,7 @@
 //! The operations of [`Client`], one group in each file.
 
 mod attributes;
+mod classes;
 mod clone;
 mod close;
 mod copy;

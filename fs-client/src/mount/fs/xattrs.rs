@@ -16,7 +16,7 @@ use crate::error::Error;
 use crate::mount::convert::answer_xattr;
 use crate::mount::kernel::Reply;
 use crate::mount::lookups::Caller;
-use crate::mount::{lock_attributes, quota_attributes, rollback_attribute, trash, version_attribute};
+use crate::mount::{lock_attributes, quota_attributes, rollback_attribute, settings_attribute, trash, version_attribute};
 
 /// Reading this attribute flushes the whole mount. It stands in for `syncfs`, which the kernel does not pass on.
 pub const SYNC_XATTR: &str = "trusted.brickyard.sync";
@@ -124,6 +124,12 @@ impl Adapter {
         if attribute == SYNC_XATTR.as_bytes() {
             return self.spawn(reply, |client, reply| async move {
                 answer_xattr(reply, size, client.sync_all().await.map(|()| Bytes::new()));
+            });
+        }
+        if let Some(number) = attribute.strip_prefix(settings_attribute::PREFIX) {
+            let number = number.to_vec();
+            return self.spawn(reply, |client, reply| async move {
+                answer_xattr(reply, size, settings_attribute::get(&client, &number, uid).await);
             });
         }
         if lock_attributes::is_own(attribute) {
