@@ -25,6 +25,7 @@ mod monitor;
 mod repository;
 mod restore;
 mod run;
+mod settings;
 mod volume;
 
 pub use fs::Node;

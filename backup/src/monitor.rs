@@ -5,6 +5,8 @@ use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::path::Path;
 
+use crate::Node;
+
 /// Receives the problems that do not end a run. Paths are relative to the top of the tree.
 pub trait Monitor {
     /// The run could not copy an entry, or has found that a mirror's copy differs. It continues.
@@ -24,6 +26,11 @@ pub trait Monitor {
     /// The disks in a directory as of one moment, by name. A disk that is missing here fails if it changes.
     fn snapshot_disks(&mut self, _directory: &Path) -> BTreeMap<OsString, File> {
         BTreeMap::new()
+    }
+
+    /// Gives a directory on a mount a storage class. The mount cannot do that, because it needs the administrator's credential.
+    fn set_class(&mut self, _directory: &Node, _class: &str) -> anyhow::Result<()> {
+        anyhow::bail!("there is no credential")
     }
 
     /// A mirror has copied so many more bytes.

@@ -22,7 +22,7 @@ const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
 const CAPABILITIES: &[u8] = b"security.capability";
 const SELINUX_LABEL: &[u8] = b"security.selinux";
 /// Linux limits a value, and a list of names, to this size.
-const MAX_XATTR_BYTES: usize = 64 << 10;
+pub(crate) const MAX_XATTR_BYTES: usize = 64 << 10;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Attributes {

@@ -6,7 +6,7 @@ mod flags;
 mod node;
 mod sync;
 
-pub(crate) use attributes::{Attributes, STAMP_XATTR};
+pub(crate) use attributes::{Attributes, MAX_XATTR_BYTES, STAMP_XATTR};
 pub(crate) use copy::{copy_content, copy_file, create_file, fill, next_data, patch};
 pub(crate) use flags::Flags;
 pub use node::Node;

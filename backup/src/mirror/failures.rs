@@ -107,6 +107,11 @@ impl Failures {
         workspace.sync()
     }
 
+    /// Whether a workspace has any list.
+    pub fn are_stored(workspace: &Workspace) -> Result<bool> {
+        Ok(workspace.directory.names()?.iter().any(|name| name.to_string_lossy().starts_with(PREFIX)))
+    }
+
     /// Removes the lists of all other snapshots.
     pub fn remove_others(workspace: &Workspace, snapshot: &str) -> Result<()> {
         workspace.remove_where(|name| name.starts_with(PREFIX) && name != file_name(snapshot))

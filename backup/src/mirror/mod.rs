@@ -27,6 +27,7 @@ mod failures;
 mod foreign;
 mod holds;
 mod root;
+pub(crate) mod settings;
 mod start;
 mod switch;
 mod unfinished;
@@ -74,6 +75,8 @@ pub struct Options {
     pub full: bool,
     /// Compare the copy with the source's snapshot afterwards.
     pub verify: bool,
+    /// Before the copy, remove the quota of each directory in the target that has one in the source too.
+    pub remove_quotas: bool,
     /// The age of the last copy at which the clusters raise an alert, in seconds. 0 means never, and `None` keeps the
     /// setting of the previous run.
     pub max_lag_s: Option<u64>,
@@ -96,6 +99,8 @@ pub struct Report {
     pub fallback: Option<String>,
     /// The number of other entries in which the verification found a difference.
     pub differences: Option<u64>,
+    /// The number of settings that a promotion could not apply.
+    pub unapplied: u64,
 }
 
 /// The error for an entry that lies too deep.
@@ -278,6 +283,7 @@ impl Run<'_> {
         {
             self.overwrite(path)?;
         }
+        settings::carry(&goal.root, workspace, self.options.remove_quotas)?;
         let mut failures = update::run(&goal, workspace, &name, &mut self.report.work, monitor)?;
 
         let copy = target.take(&sent.name, Role::Scratch)?;

@@ -8,6 +8,7 @@ use std::ffi::OsStr;
 use anyhow::{Context, Result};
 use rustix::fs::{self, Mode};
 
+use super::failures::Failures;
 use super::workspace::{self, Workspace, is_private, remove};
 use crate::fs::{Attributes, Flags, Node};
 
@@ -27,6 +28,7 @@ pub(super) fn attributes(root: &Node) -> Result<Attributes> {
 
 pub(super) fn close(workspace: &Workspace) -> Result<()> {
     let close = || -> Result<()> {
+        fs::chmod(workspace.directory.handle(), Mode::RWXU)?;
         let root = Node::new(workspace.root.fd.try_clone()?)?;
         if stand_in(&root)?.is_some() {
             return Ok(());
@@ -47,7 +49,12 @@ pub(super) fn open(workspace: &Workspace) -> Result<()> {
     let open = || -> Result<()> {
         let Some(stand_in) = workspace.directory.child(STAND_IN)? else { return Ok(()) };
         set(&workspace.root, &Attributes::of_source(&stand_in)?)?;
-        remove(&workspace.directory, OsStr::new(STAND_IN))
+        remove(&workspace.directory, OsStr::new(STAND_IN))?;
+        // A user's `du` can then list it. A run reads a list of failures only from a private workspace.
+        if !Failures::are_stored(workspace)? {
+            fs::chmod(workspace.directory.handle(), Mode::from_raw_mode(0o755))?;
+        }
+        Ok(())
     };
     open().context("cannot open the volume to its users")?;
     workspace.sync()

@@ -10,17 +10,23 @@ use super::failures::Failures;
 use super::holds::{Role, Side};
 use super::update::{self, Goal};
 use super::workspace::Workspace;
-use super::{Report, keep_discarded, root, start};
+use super::{Report, keep_discarded, root, settings, start};
 use crate::Monitor;
 use crate::fs::Node;
+use crate::settings::NOT_RECORDED;
 use crate::volume::{self, Changes, Snapshot, Volume, unique_name};
 
 /// Opens a target to its users. It undoes an unfinished run, and needs no source. The monitor gets the entries in which
-/// the last copy differs from its snapshot.
+/// the last copy differs from its snapshot. `with_settings` applies the quotas, trash rules and classes of that copy.
 ///
 /// # Errors
-/// The volume has no copy, or a run is using it.
-pub fn promote(name: &str, volume: &dyn Volume, monitor: &mut dyn Monitor) -> Result<Report> {
+/// The volume has no copy, a run is using it, or the copy lacks the settings.
+pub fn promote(
+    name: &str,
+    volume: &dyn Volume,
+    with_settings: bool,
+    monitor: &mut dyn Monitor,
+) -> Result<Report> {
     let target = Side { volume, mirror: name, max_lag_s: None };
     let last_copy = || -> Result<(Snapshot, Option<Snapshot>)> {
         let held = target.held()?;
@@ -32,6 +38,10 @@ pub fn promote(name: &str, volume: &dyn Volume, monitor: &mut dyn Monitor) -> Re
     last_copy()?;
     let workspace = Workspace::lock(volume.root())?;
     let (copy, unfinished) = last_copy()?;
+    let mut carried = None;
+    if with_settings {
+        carried = Some(settings::carried(&volume::open(volume, &copy)?)?.context(NOT_RECORDED)?);
+    }
     let mut report = Report { snapshot: copy.name.clone(), ..Report::default() };
     let mut failures = Failures::load(volume.root(), &copy.name)?;
     if let Some(before) = &unfinished {
@@ -51,6 +61,7 @@ pub fn promote(name: &str, volume: &dyn Volume, monitor: &mut dyn Monitor) -> Re
     // The new hold has no deadline.
     let fallback = target.fallback()?;
     target.set_fallback(fallback.as_ref())?;
+    report.unapplied = carried.map_or(0, |carried| carried.apply(&workspace.root, monitor));
     root::open(&workspace)?;
     failures.report(monitor);
     Ok(Report { failed: failures.count(), fallback: fallback.map(|snapshot| snapshot.name), ..report })

@@ -16,6 +16,7 @@ use rustix::fs::{self, AtFlags, FlockOperation, Mode, OFlags, XattrFlags};
 use rustix::io::Errno;
 
 use crate::fs::{Flags, Node, TRASH, is_trash};
+use crate::settings::TRASH_RULE_XATTR;
 use crate::volume::random_digits;
 
 /// The name of the directory in the target's root.
@@ -26,8 +27,6 @@ const POOL_PREFIX: &str = "pool-";
 const REMOVAL_DEPTH: usize = 64;
 /// Makes a mount reject this process's changes once its lock has ended (`docs/user/locks.md`).
 const GUARD_XATTR: &str = "user.brickyard.lock.guard";
-/// The trash rule of a directory (`docs/user/trash.md`).
-const TRASH_RULE_XATTR: &str = "user.brickyard.trash";
 /// Lists the trash rules of the whole cluster.
 const TRASH_RULES_XATTR: &str = "user.brickyard.trash.all";
 /// How long a run waits for the lock. The kernel releases that of a killed process in the background.
@@ -46,7 +45,11 @@ impl Workspace {
     pub fn lock(root: &Path) -> Result<Workspace> {
         let root = Node::open_directory(root)?;
         let directory = root.ensure_directory(DIRECTORY)?;
-        ensure!(is_private(&directory.meta), "other users can change {DIRECTORY}; remove it");
+        let is_ours = directory.meta.uid() == rustix::process::geteuid().as_raw();
+        ensure!(
+            is_ours && directory.meta.mode() & 0o022 == 0,
+            "other users can change {DIRECTORY}; remove it"
+        );
         // The guard of this process's previous run has ended with its lock.
         optional(fs::removexattr(directory.handle(), GUARD_XATTR)).context("cannot lift the guard")?;
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
@@ -127,7 +130,7 @@ pub(super) fn is_private(directory: &Metadata) -> bool {
         && directory.mode() & 0o077 == 0
 }
 
-/// The workspace of a volume or of a snapshot, unless a user has made it.
+/// The workspace of a volume or of a snapshot, unless a user has made it, or a promotion has opened it.
 pub(super) fn directory(root: &Node) -> io::Result<Option<Node>> {
     Ok(root.child(DIRECTORY)?.filter(|directory| is_private(&directory.meta)))
 }

@@ -8,6 +8,8 @@ mod special_links;
 mod state;
 mod version;
 
+use std::collections::HashSet;
+use std::ffi::OsString;
 use std::fs::File;
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
@@ -27,6 +29,7 @@ pub use version::Version;
 
 use crate::Monitor;
 use crate::fs::{Node, Syncer, sync_unless_local};
+use crate::settings::Settings;
 
 /// The newest version, as a plain tree.
 pub(crate) const CURRENT: &str = "current";
@@ -36,6 +39,8 @@ pub(crate) const VERSIONS: &str = "versions";
 pub(crate) const FILES: &str = "files";
 /// In [`INCOMING`], the pass's copies of entries with several links, named by the inode numbers of their sources.
 pub(crate) const LINKS: &str = "links";
+/// The [`Settings`] of each version that has them. Releases up to 0.3.0 ignore this directory.
+const SETTINGS: &str = "settings";
 /// The work of a run that has not finished.
 const INCOMING: &str = "incoming";
 /// Marks a version that a later pass of the same run has completed. It serves only to reconstruct older versions.
@@ -84,6 +89,32 @@ impl Repository {
     /// Stores a change of the state that concerns no version.
     pub fn store_state(&self) -> Result<()> {
         self.state.store(&self.root)
+    }
+
+    /// Stores the settings of a version, before its commit.
+    pub fn store_settings(&self, version: Version, settings: Option<&Settings>) -> Result<()> {
+        if settings.is_none() && self.root.child(SETTINGS)?.is_none() {
+            return Ok(());
+        }
+        Settings::store(settings, &self.root.ensure_directory(SETTINGS)?, &settings_file(version))
+    }
+
+    /// The settings of a version, if its run has stored them.
+    pub fn settings(&self, version: Version) -> Result<Option<Settings>> {
+        let Some(directory) = self.root.child(SETTINGS)? else { return Ok(None) };
+        Settings::load(&directory, &settings_file(version))
+    }
+
+    /// Removes the settings of expired versions, and those of runs that did not commit.
+    fn prune_settings(&self) -> Result<()> {
+        let Some(directory) = self.root.child(SETTINGS)? else { return Ok(()) };
+        let versions = list_versions(&self.root, &self.state)?;
+        let needed: HashSet<OsString> =
+            versions.into_iter().map(|version| settings_file(version).into()).collect();
+        for name in directory.names()?.iter().filter(|name| !needed.contains(*name)) {
+            directory.remove(name)?;
+        }
+        Ok(())
     }
 
     /// Whether a release up to 0.3.0 has made the newest version.
@@ -161,6 +192,7 @@ impl Repository {
         }
         if removed > 0 {
             SpecialLinks::open(&self.root)?.prune()?;
+            self.prune_settings()?;
         }
         Ok(removed)
     }
@@ -168,6 +200,10 @@ impl Repository {
     fn sync(&self) -> Result<()> {
         self.lock.sync().context("cannot write the backup to disk")
     }
+}
+
+fn settings_file(version: Version) -> String {
+    format!("{version}.json")
 }
 
 fn is_partial(root: &Node, version: Version) -> Result<bool> {

@@ -10,6 +10,7 @@ use anyhow::{Context, Result, bail, ensure};
 use crate::Monitor;
 use crate::fs::{Node, split};
 use crate::repository::{Repository, State, Version, list_versions, restorable};
+use crate::settings::{NOT_RECORDED, Settings};
 use view::View;
 
 /// What to restore, and where.
@@ -23,6 +24,8 @@ pub struct RestoreOptions {
     pub at: Option<jiff::Timestamp>,
     /// The entry to restore, relative to the top of the tree. The empty path is the whole tree.
     pub path: PathBuf,
+    /// Give the directories their quotas, trash rules and classes.
+    pub settings: bool,
 }
 
 /// What a restore did.
@@ -32,7 +35,7 @@ pub struct RestoreReport {
     pub version: Version,
     /// Entries restored.
     pub restored: u64,
-    /// Entries that could not be restored.
+    /// Entries that could not be restored, and settings that could not be applied.
     pub failed: u64,
 }
 
@@ -69,7 +72,18 @@ pub fn restore(options: &RestoreOptions, monitor: &mut dyn Monitor) -> Result<Re
     let parent = Node::open_directory(parent)?;
     let is_inside = parent.real_path()?.starts_with(repository.root.real_path()?);
     ensure!(!is_inside, "{} is inside the backup", target.display());
-    let (restored, failed) = writer::write(&view, &top, &parent, name, monitor)
+    let mut settings = None;
+    if options.settings {
+        let recorded = repository.settings(version)?.context(NOT_RECORDED);
+        settings = Some(recorded.with_context(|| format!("cannot restore version {version}"))?);
+        let existing = parent.child(name)?.filter(|node| node.meta.is_dir());
+        ensure!(
+            Settings::are_supported(existing.as_ref().unwrap_or(&parent))?,
+            "{} cannot take settings, which need an unrestricted Brickyard mount of release 0.4.0 or later; omit --settings",
+            target.display()
+        );
+    }
+    let (restored, failed) = writer::write(&view, &top, settings.as_ref(), &parent, name, monitor)
         .with_context(|| format!("cannot restore to {}", target.display()))?;
     Ok(RestoreReport { version, restored, failed })
 }

@@ -16,6 +16,7 @@ use rustix::fs::{self, Mode};
 use super::view::{Entry, View};
 use crate::Monitor;
 use crate::fs::{Flags, MAX_DEPTH, Node, Syncer, copy_content};
+use crate::settings::Settings;
 
 const IN_USE: &str = "it exists, and a restore overwrites nothing; give a new path";
 /// The most files that stay open for their `fsync`. A mount writes their data meanwhile, and commits it together.
@@ -25,6 +26,7 @@ const MAX_UNSYNCED: usize = 128;
 pub(super) fn write(
     view: &View<'_>,
     top: &Entry,
+    settings: Option<&Settings>,
     parent: &Node,
     name: &OsStr,
     monitor: &mut dyn Monitor,
@@ -40,6 +42,7 @@ pub(super) fn write(
     let mut writer = Writer {
         view,
         top,
+        settings,
         target: &target,
         monitor,
         links: HashMap::new(),
@@ -71,6 +74,8 @@ fn claim(parent: &Node, name: &OsStr) -> Result<Node> {
 struct Writer<'a> {
     view: &'a View<'a>,
     top: &'a Entry,
+    /// The settings to apply, by their paths in the backup.
+    settings: Option<&'a Settings>,
     target: &'a Node,
     monitor: &'a mut dyn Monitor,
     /// For each inode of the backup that has several links, its first path.
@@ -87,10 +92,20 @@ impl Writer<'_> {
     /// Restores the entries of a directory into `copy`, which is at `path`.
     fn fill(&mut self, directory: &Entry, copy: &Node, path: &Path) -> Result<()> {
         ensure!(path.iter().count() <= MAX_DEPTH, "the path has more than {MAX_DEPTH} components");
+        let setting = self.settings.and_then(|all| all.get(&directory.path));
+        // The class comes first, so that the data needs no conversion.
+        if let Some(setting) = setting {
+            let applied = setting.apply_class(copy, self.monitor);
+            self.note(path, applied);
+        }
         for name in self.view.candidates(directory)? {
             let path = path.join(&name);
             let result = self.entry(directory, copy, &name, &path);
             self.note(&path, result);
+        }
+        if let Some(setting) = setting {
+            self.note(path, setting.apply_trash(copy));
+            self.note(path, setting.apply_quota(copy));
         }
         Ok(())
     }

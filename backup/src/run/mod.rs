@@ -22,6 +22,7 @@ pub use snapshots::{NoSnapshot, backup_snapshot};
 
 use crate::fs::{Node, split};
 use crate::repository::{CURRENT, Index, Repository, Series, SpecialLinks, State, Version};
+use crate::settings::Settings;
 use crate::{Journal, Monitor};
 use changes::Changes;
 use compare::{Comparison, Outcome};
@@ -100,6 +101,7 @@ pub fn backup(
     let version = loop {
         let mut next = repository.state.clone();
         let version = Version::after(next.newest, options.now)?;
+        repository.store_settings(version, Settings::of(&source)?.as_ref())?;
         let overflow = &repository.state.overflow;
         let newest =
             Current { root: &current, overflow, special_links, compares_flags: options.full, changes: None };

@@ -23,7 +23,7 @@ use super::stamp::{self, Current};
 use super::{BackupOptions, BackupReport, ScanReason, begin, finish};
 use crate::Monitor;
 use crate::fs::Node;
-use crate::mirror::take_between_runs;
+use crate::mirror::{settings, take_between_runs};
 use crate::repository::{CURRENT, Index, Repository, Series, SpecialLinks, Version};
 use crate::volume::{self, Changes, Snapshot, Volume, random_digits, unique_name};
 
@@ -54,9 +54,11 @@ pub fn backup_snapshot(
     let series = series(&mut repository)?;
     let previous = keep_only(volume, &series.tag, series.newest.as_deref())?;
     let (snapshot, unfinished_mirror) = hold_snapshot(volume, &series.tag, previous.as_ref())?;
-    let source = volume::open(volume, &snapshot)?.get(below);
-    let source =
-        source.with_context(|| format!("cannot open the directory in the snapshot {}", snapshot.name))?;
+    let top = volume::open(volume, &snapshot)?;
+    let source = top
+        .get(below)
+        .with_context(|| format!("cannot open the directory in the snapshot {}", snapshot.name))?;
+    let settings = settings::of_snapshot(&top, below)?;
 
     let (root, state) = (&repository.root, &repository.state);
     let changes = match &previous {
@@ -80,6 +82,7 @@ pub fn backup_snapshot(
 
     let (mut next, mut outcome) = (state.clone(), Outcome::default());
     let version = Version::after(next.newest, options.now)?;
+    repository.store_settings(version, settings.as_ref())?;
     let (current, overflow) = (root.get(CURRENT)?, &state.overflow);
     let special_links = &SpecialLinks::open(root)?;
     let compared = Current {

@@ -193,6 +193,7 @@ impl Fixture {
             backup,
             at: None,
             path: PathBuf::new(),
+            settings: false,
         }
     }
 

@@ -228,7 +228,7 @@ impl<'a> Pair<'a> {
     }
 
     fn promote(&self) -> Result<Report> {
-        mirror::promote(NAME, &self.target.volume, &mut hook(|| self.fuse.step()))
+        mirror::promote(NAME, &self.target.volume, false, &mut hook(|| self.fuse.step()))
     }
 }
 

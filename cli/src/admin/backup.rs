@@ -19,6 +19,7 @@ use fs_client::volume::Volume;
 use jiff::Timestamp;
 use serde_json::json;
 
+use super::settings::SettingsOptions;
 use super::volumes::MountedVolume;
 use crate::connect::connection::ClusterOptions;
 use crate::term::{errors, show};
@@ -67,8 +68,10 @@ pub struct RestoreOptions {
     /// Restore only this file or directory, given relative to the directory that was backed up
     #[arg(long, value_name = "SUBPATH")]
     pub path: Option<PathBuf>,
+    #[command(flatten)]
+    pub settings: SettingsOptions,
     /// Show the versions, oldest first
-    #[arg(long, conflicts_with_all = ["target", "at", "path"])]
+    #[arg(long, conflicts_with_all = ["target", "at", "path", "settings"])]
     pub list: bool,
     /// Print one JSON object instead of text
     #[arg(long)]
@@ -97,8 +100,12 @@ pub fn run_backup(options: &BackupOptions) -> Result<ExitCode> {
     };
     let journal = journal.as_ref().map(|journal| journal as &dyn backup::Journal);
     let real_top = options.dir.canonicalize()?;
-    let mut messages =
-        Messages { top: &options.dir, real_top: &real_top, snapshot_vms: options.snapshot_vms };
+    let mut messages = Messages {
+        top: &options.dir,
+        real_top: &real_top,
+        snapshot_vms: options.snapshot_vms,
+        settings: &SettingsOptions::default(),
+    };
     let report = match from_snapshot(options, &request, journal, &mut messages)? {
         Some(report) => report,
         None => backup::backup(&request, journal, &mut messages)?,
@@ -196,6 +203,7 @@ pub fn run_restore(options: &RestoreOptions) -> Result<ExitCode> {
         target: target.clone(),
         at: options.at,
         path: options.path.clone().unwrap_or_default(),
+        settings: options.settings.settings,
     };
     if options.at.is_some()
         && let Some(newest) = backup::versions(&options.backup)?.pop()
@@ -203,7 +211,8 @@ pub fn run_restore(options: &RestoreOptions) -> Result<ExitCode> {
         warn_if_in_future(newest);
     }
     let top = Path::new("");
-    let report = backup::restore(&request, &mut Messages { top, real_top: top, snapshot_vms: false })?;
+    let mut messages = Messages { top, real_top: top, snapshot_vms: false, settings: &options.settings };
+    let report = backup::restore(&request, &mut messages)?;
     if options.json {
         println!(
             "{}",
@@ -240,6 +249,7 @@ struct Messages<'a> {
     /// The same as an absolute path.
     real_top: &'a Path,
     snapshot_vms: bool,
+    settings: &'a SettingsOptions,
 }
 
 impl Messages<'_> {
@@ -259,6 +269,10 @@ impl backup::Monitor for Messages<'_> {
 
     fn changed_during_copy(&mut self, path: &Path) {
         self.say(path, "the file changed during its copy; the next backup copies it again");
+    }
+
+    fn set_class(&mut self, directory: &backup::Node, class: &str) -> Result<()> {
+        self.settings.set_class(directory, class)
     }
 
     fn is_disk(&self, directory: &Path, name: &OsStr) -> bool {

@@ -10,6 +10,7 @@ use clap::{Args, Subcommand};
 use files::units;
 use serde_json::json;
 
+use super::settings::SettingsOptions;
 use super::volumes::MountedVolume;
 use crate::term::logging::{self, LogOptions};
 use crate::term::progress::ProgressLine;
@@ -57,6 +58,10 @@ pub struct Options {
     /// Overwrite a target that has files or changes of its own, and keep those in a snapshot
     #[arg(long)]
     force: bool,
+    /// Remove the target's quota of each directory that has one in the source, so that it cannot fail the copy; `promote
+    /// --settings` then sets the source's
+    #[arg(long)]
+    remove_quotas: bool,
     /// Print one JSON object instead of text
     #[arg(long)]
     json: bool,
@@ -75,7 +80,12 @@ enum Command {
     ///
     /// It undoes an unfinished run, so that the volume equals its last copy. The mirror then refuses to change the
     /// volume, but can run in the other direction. It needs no source.
-    Promote(OneVolume),
+    Promote {
+        #[command(flatten)]
+        volume: OneVolume,
+        #[command(flatten)]
+        settings: SettingsOptions,
+    },
     /// End a mirror in one of its volumes, and delete its snapshots there
     ///
     /// Stop its service first, and run this for both volumes. The files stay, and users can enter a target again.
@@ -110,14 +120,20 @@ fn parse_interval(text: &str) -> Result<Duration, String> {
 pub fn run(options: &Options, log: &LogOptions) -> Result<ExitCode> {
     ensure!(rustix::process::geteuid().is_root(), "only root may run a mirror");
     match &options.command {
-        Some(Command::Promote(OneVolume { dir, name })) => {
-            let report = mirror::promote(&name.name, &open(dir)?, &mut Messages::new(dir))
+        Some(Command::Promote { volume: OneVolume { dir, name }, settings }) => {
+            let mut messages = Messages { settings: settings.clone(), ..Messages::new(dir) };
+            let report = mirror::promote(&name.name, &open(dir)?, settings.settings, &mut messages)
                 .with_context(|| format!("cannot promote {}", shown(dir)))?;
             warnings(&report).iter().for_each(|warning| eprintln!("brickyard: {warning}"));
             println!(
                 "{} is open to its users, and continues from the snapshot {}",
                 shown(dir),
                 report.snapshot
+            );
+            ensure!(
+                report.unapplied == 0,
+                "{} could not be applied; remove the cause, and run the command again",
+                show::counted(report.unapplied, "setting", "settings")
             );
         }
         Some(Command::Forget(OneVolume { dir, name })) => {
@@ -143,6 +159,7 @@ fn copy(options: &Options, log: &LogOptions) -> Result<ExitCode> {
         force: options.force,
         full: options.full,
         verify: options.verify,
+        remove_quotas: options.remove_quotas,
         max_lag_s: options.alert_after.or(default_lag).map(|lag| lag.as_secs()),
     };
     // Each run opens the volumes, because a mount may have been restarted.
@@ -248,6 +265,7 @@ struct Messages<'a> {
     failed: u64,
     copied: (ProgressLine, u64),
     compared: (ProgressLine, u64),
+    settings: SettingsOptions,
 }
 
 impl Messages<'_> {
@@ -257,6 +275,7 @@ impl Messages<'_> {
             failed: 0,
             copied: (ProgressLine::new("copying"), 0),
             compared: (ProgressLine::new("comparing"), 0),
+            settings: SettingsOptions::default(),
         }
     }
 }
@@ -272,6 +291,10 @@ impl backup::Monitor for Messages<'_> {
         if self.failed <= MAX_NAMED {
             errors::report(&anyhow!("{}: {}", shown(&self.target.join(path)), errors::one_line(error)));
         }
+    }
+
+    fn set_class(&mut self, directory: &backup::Node, class: &str) -> Result<()> {
+        self.settings.set_class(directory, class)
     }
 
     fn copied(&mut self, bytes: u64) {

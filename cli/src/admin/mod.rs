@@ -16,6 +16,7 @@ pub(crate) mod salvage;
 pub mod servers;
 pub(crate) mod services;
 pub(crate) mod sessions;
+pub(crate) mod settings;
 pub mod status;
 pub(crate) mod stuck;
 pub(crate) mod token;

@@ -67,7 +67,10 @@ fn samba_shows_an_hourly_and_a_daily_version() -> Result<()> {
     let cluster = start()?;
     for (period, schedule) in [("hourly", "hourly=24"), ("daily", "hourly=24,daily=14")] {
         // Samba tells versions apart by their seconds.
-        sh(&cluster, &format!("mkdir -p ann/work; echo {period} | tee ann/work/file > ann/work/removed; sleep 2"))?;
+        sh(
+            &cluster,
+            &format!("mkdir -p ann/work; echo {period} | tee ann/work/file > ann/work/removed; sleep 2"),
+        )?;
         sh(&cluster, &format!("brickyard snapshot schedule . {schedule}"))?;
         wait::until_true("the schedule takes a snapshot", LIMIT, || {
             Ok(sh(&cluster, "ls .snapshots")?.contains(period))
@@ -105,7 +108,10 @@ fn samba_shows_an_hourly_and_a_daily_version() -> Result<()> {
                 contents.insert(std::fs::read_to_string(&copy)?);
                 std::fs::remove_file(&copy)?;
             }
-            ensure!(contents.iter().eq(["daily\n", "hourly\n"]), "{share}: {name} had {contents:?} in {listed}");
+            ensure!(
+                contents.iter().eq(["daily\n", "hourly\n"]),
+                "{share}: {name} had {contents:?} in {listed}"
+            );
         }
     }
     drop(smbd);
@@ -130,11 +136,15 @@ fn restic_and_tar_read_only_the_changed_files() -> Result<()> {
     let as_root = block(BACKUP_PAGE, "restic backup")?;
     let as_user = as_root.replace(".raw/", "").replace("/srv/nightly/home", "/srv/nightly/own");
     let as_user = as_user.replace("restic backup", "restic backup --ignore-inode");
-    let fill = "mkdir -p a/b; for n in {1..20}; do seq $((n * 500)) > a/b/$n; done; seq 9 | tee changed > late";
+    let fill =
+        "mkdir -p a/b; for n in {1..20}; do seq $((n * 500)) > a/b/$n; done; seq 9 | tee changed > late";
     sh(&cluster, &format!("{fill}; sync changed late a/b/*; restic init; sleep 4"))?;
 
     // One file changes after the snapshot, and before tar starts.
-    sh(&cluster, &format!("tar() {{ seq 9 >> late; sync late; sleep 1; command tar \"$@\"; }}; name=one; {tar}"))?;
+    sh(
+        &cluster,
+        &format!("tar() {{ seq 9 >> late; sync late; sleep 1; command tar \"$@\"; }}; name=one; {tar}"),
+    )?;
     for commands in [as_root, as_user.as_str()] {
         assert_eq!(restic(&cluster, "one", commands)?, [22, 0, 0].map(Some));
     }

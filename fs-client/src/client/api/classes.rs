@@ -23,7 +23,9 @@ impl Client {
             loop {
                 let request = ClusterRequest::Pools(Added(PoolRequest::Classes));
                 match rpc.cluster_once(request, retry.deadline()).await {
-                    Ok(ClusterReply::Pools(Added(PoolReply::Classes { settings, .. }))) => return Ok::<_, Error>(settings),
+                    Ok(ClusterReply::Pools(Added(PoolReply::Classes { settings, .. }))) => {
+                        return Ok::<_, Error>(settings);
+                    }
                     Ok(_) => return Err(Error::unexpected("the namespace", "classes")),
                     Err(error) => retry.pause("the list of classes", error.to_string()).await?,
                 }

@@ -16,7 +16,9 @@ use crate::error::Error;
 use crate::mount::convert::answer_xattr;
 use crate::mount::kernel::Reply;
 use crate::mount::lookups::Caller;
-use crate::mount::{lock_attributes, quota_attributes, rollback_attribute, settings_attribute, trash, version_attribute};
+use crate::mount::{
+    lock_attributes, quota_attributes, rollback_attribute, settings_attribute, trash, version_attribute,
+};
 
 /// Reading this attribute flushes the whole mount. It stands in for `syncfs`, which the kernel does not pass on.
 pub const SYNC_XATTR: &str = "trusted.brickyard.sync";
