@@ -162,6 +162,13 @@ impl Attributes {
     }
 }
 
+impl Node {
+    /// Compares the owners, modes, modification times, extended attributes, ACLs and flags of two inodes, as root.
+    pub fn has_same_attributes(&self, other: &Node) -> Result<bool> {
+        Ok(Attributes::of_source(self)? == Attributes::of_source(other)?)
+    }
+}
+
 fn xattr_names(node: &Node) -> Result<Vec<Bytes>> {
     let mut list = vec![0; MAX_XATTR_BYTES];
     let length = match fs::listxattr(node.handle(), &mut list[..]) {

@@ -1,7 +1,7 @@
 //! `brickyard snapshot diff`: lists the paths that have changed since a snapshot.
 //!
 //! The cluster's diff takes time for the changes only, and knows renames. It ignores permissions, so only root may use
-//! it. Other users, and a comparison with the live volume, walk both trees.
+//! it. Other users, a mount of a subdirectory, and a comparison with the live volume, walk both trees.
 //!
 //! 1. A user learns only what the user could list (`a_diff_lists_what_its_user_may_see`).
 
@@ -20,14 +20,14 @@ use serde_json::json;
 use wire::meta::volume::{Difference, EntryChange, InodeChange, SnapshotInfo};
 use wire::meta::{Attr, FileKind, Name};
 
-use super::{find, parse_name, require_access};
+use super::{find, parse_name, paths, require_access};
 use crate::term::errors;
 use crate::user::volume::{self, entry_path, relative, shown};
 
 /// Options of `brickyard snapshot diff`.
 #[derive(Debug, Clone, Args)]
 pub struct Options {
-    /// The volume, or the part of it to compare
+    /// The volume, or the part of it to compare; two snapshots without DIR compare the working directory
     #[arg(value_name = "DIR")]
     dir: PathBuf,
     /// The older snapshot
@@ -98,6 +98,9 @@ fn printed(path: &Path) -> String {
 pub(super) fn run(options: &Options) -> Result<ExitCode> {
     let (volume, top) = volume::locate_target(&options.dir)?;
     let from = find(&volume, &options.from)?;
+    if let Some(older) = misplaced_name(options, &volume, &top) {
+        return run(&Options { dir: ".".into(), from: older, to: Some(from.name), json: options.json });
+    }
     let to = options.to.as_ref().map(|name| find(&volume, name)).transpose()?;
     ensure!(
         to.as_ref().is_none_or(|to| from.id <= to.id),
@@ -105,7 +108,7 @@ pub(super) fn run(options: &Options) -> Result<ExitCode> {
         from.name
     );
     let (lines, is_complete) = match &to {
-        Some(to) if rustix::process::geteuid().is_root() => (from_cluster(&volume, &from, to)?, true),
+        Some(to) if can_ask_cluster(&volume) => (from_cluster(&volume, &from, to, &top)?, true),
         _ => {
             to.iter().chain([&from]).try_for_each(|snapshot| require_access(&volume, &snapshot.name))?;
             let new = to.map_or_else(|| volume.path().to_owned(), |to| volume.snapshot_path(&to.name));
@@ -122,6 +125,14 @@ pub(super) fn run(options: &Options) -> Result<ExitCode> {
         lines.for_each(|line| println!("{}", line.as_text()));
     }
     Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Recognizes `diff FROM TO` without a directory: the first word names a snapshot, and neither side has such a path.
+fn misplaced_name(options: &Options, volume: &Volume, top: &Path) -> Option<Name> {
+    let name = parse_name(options.dir.to_str()?).ok().filter(|_| options.to.is_none())?;
+    let lacks = |root: &Path| matches!(unless_missing(root.join(top).symlink_metadata()), Ok(None));
+    let is_no_path = lacks(volume.path()) && lacks(&volume.snapshot_path(&options.from));
+    (is_no_path && volume.snapshot(&name).is_ok()).then_some(name)
 }
 
 /// Turns the cluster's differences into lines. A rename is a removal and an addition of one inode.
@@ -143,19 +154,43 @@ impl Collected {
         self.lines.insert(Line { path, change: old.map_or(Change::Added, Change::Renamed), is_directory });
         is_new_directory
     }
-
-    /// A new or lost link changes the inode too, and that needs no line of its own.
-    fn modify(&mut self, InodeChange { new_path, before, after, has_new_data, .. }: &InodeChange) {
-        let visible = |attr: &Attr| (attr.mode, attr.uid, attr.gid, attr.mtime, attr.xattrs);
-        let has_other_reason = before.ctime != after.ctime && !self.relinked.contains(&after.ino.0);
-        if *has_new_data || has_other_reason || visible(before) != visible(after) {
-            let is_directory = after.kind == FileKind::Directory;
-            self.lines.insert(Line { path: relative(new_path), change: Change::Modified, is_directory });
-        }
-    }
 }
 
-fn from_cluster(volume: &Volume, from: &SnapshotInfo, to: &SnapshotInfo) -> Result<BTreeSet<Line>> {
+/// Whether more than the links of an inode has changed. `roots` are the raw views of the two snapshots.
+fn is_modified(change: &InodeChange, is_relinked: bool, roots: [&Path; 2]) -> Result<bool> {
+    let InodeChange { old_path, new_path, before, after, has_new_data } = change;
+    let visible = |attr: &Attr| (attr.mode, attr.uid, attr.gid, attr.size, attr.atime, attr.mtime, attr.xattrs);
+    if *has_new_data || visible(before) != visible(after) {
+        return Ok(true);
+    }
+    if !is_relinked {
+        return Ok(before.ctime != after.ctime);
+    }
+    // A new or lost link advances the change time too. ACLs and flags count as extended attributes.
+    if before.xattrs == 0 {
+        return Ok(false);
+    }
+    let old = paths::open_below(roots[0], &relative(old_path))?;
+    let new = paths::open_below(roots[1], &relative(new_path))?;
+    Ok(!old.has_same_attributes(&new)?)
+}
+
+/// The path of a changed inode. Of several links, it prefers one below `top`.
+fn path_of(change: &InodeChange, volume: &Volume, to: &SnapshotInfo, top: &Path) -> Result<PathBuf> {
+    let newest = relative(&change.new_path);
+    if newest.starts_with(top) || change.after.kind == FileKind::Directory || change.after.nlink < 2 {
+        return Ok(newest);
+    }
+    let links = volume.paths(to.id, change.after.ino)?;
+    Ok(links.iter().map(|link| relative(link)).find(|link| link.starts_with(top)).unwrap_or(newest))
+}
+
+/// Whether this process may use the cluster's diff. It names files that a mount of a subdirectory does not show.
+pub(super) fn can_ask_cluster(volume: &Volume) -> bool {
+    rustix::process::geteuid().is_root() && volume.is_whole()
+}
+
+fn from_cluster(volume: &Volume, from: &SnapshotInfo, to: &SnapshotInfo, top: &Path) -> Result<BTreeSet<Line>> {
     let (mut all, mut added, mut modified) = (Collected::default(), Vec::new(), Vec::new());
     for difference in volume.diff(from.id, to.id) {
         match difference.context("cannot compare the snapshots")? {
@@ -182,7 +217,16 @@ fn from_cluster(volume: &Volume, from: &SnapshotInfo, to: &SnapshotInfo) -> Resu
                 .extend(entries.into_iter().map(|(name, meta)| (path.join(name), meta.ino(), meta.is_dir())));
         }
     }
-    modified.iter().for_each(|change| all.modify(change));
+    let old_root = volume.raw_path(&from.name);
+    for change in &modified {
+        let context = || format!("cannot compare {}", printed(&relative(&change.new_path)));
+        let is_relinked = all.relinked.contains(&change.after.ino.0);
+        if is_modified(change, is_relinked, [&old_root, &root]).with_context(context)? {
+            let path = path_of(change, volume, to, top).with_context(context)?;
+            let is_directory = change.after.kind == FileKind::Directory;
+            all.lines.insert(Line { path, change: Change::Modified, is_directory });
+        }
+    }
     for (paths, is_directory) in all.removed.into_values() {
         all.lines.extend(paths.into_iter().map(|path| Line { path, change: Change::Removed, is_directory }));
     }
@@ -225,17 +269,26 @@ fn walk(roots: [&Path; 2], top: &Path) -> Result<(BTreeSet<Line>, bool)> {
 
 /// The changes between the old and the new entry of one path, each with whether it concerns a directory.
 fn compare(sides: &[Option<Metadata>; 2]) -> Vec<(Change, bool)> {
-    let state =
-        |meta: &Metadata| (meta.ctime(), meta.ctime_nsec(), meta.mtime(), meta.mtime_nsec(), meta.len());
     match sides {
         [Some(old), Some(new)] if old.file_type() == new.file_type() => {
-            Vec::from_iter((state(old) != state(new)).then_some((Change::Modified, new.is_dir())))
+            Vec::from_iter((!is_unchanged(old, new)).then_some((Change::Modified, new.is_dir())))
         }
         [old, new] => {
             let removed = old.iter().map(|old| (Change::Removed, old.is_dir()));
             removed.chain(new.iter().map(|new| (Change::Added, new.is_dir()))).collect()
         }
     }
+}
+
+/// Whether two views show one inode in one state. Every change advances the change time.
+pub(super) fn is_unchanged(old: &Metadata, new: &Metadata) -> bool {
+    let times = |meta: &Metadata| (meta.ctime(), meta.ctime_nsec(), meta.mtime(), meta.mtime_nsec());
+    short_number(old) == short_number(new) && old.len() == new.len() && times(old) == times(new)
+}
+
+/// The part of `st_ino` that an inode has in the live volume and in every view of a snapshot.
+pub(super) fn short_number(meta: &Metadata) -> u32 {
+    meta.ino() as u32
 }
 
 fn list(dir: &Path) -> io::Result<BTreeMap<OsString, Metadata>> {
