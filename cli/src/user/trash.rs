@@ -39,9 +39,9 @@ use crate::term::{errors, show};
 use crate::user::watch;
 
 /// The attribute that holds a directory's retention rule.
-const RULE: &str = "user.brickyard.trash";
+pub(super) const RULE: &str = "user.brickyard.trash";
 /// The attribute that lists all directories with a rule.
-const ALL: &str = "user.brickyard.trash.all";
+pub(super) const ALL: &str = "user.brickyard.trash.all";
 
 /// The subcommands of `brickyard trash`.
 #[derive(Debug, Clone, Subcommand)]
@@ -185,7 +185,7 @@ fn keep(options: &KeepOptions) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn attribute(dir: &Path, name: &str) -> Result<String, Errno> {
+pub(super) fn attribute(dir: &Path, name: &str) -> Result<String, Errno> {
     let mut value = vec![0; MAX_XATTR_VALUE_BYTES];
     let length = rustix::fs::getxattr(dir, name, value.as_mut_slice())?;
     value.truncate(length);
@@ -495,9 +495,25 @@ fn list(options: &ListOptions) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn empty(options: &EmptyOptions) -> Result<ExitCode> {
-    let selection = Selection::new(&options.dir)?;
-    let age_s = options.older_than.map_or(i64::MIN, |age| i64::try_from(age.as_secs()).unwrap_or(i64::MAX));
+/// What [`free`] has done.
+struct Freed {
+    files: u64,
+    bytes: u64,
+    /// The files that the user may not remove.
+    denied: u64,
+}
+
+/// Frees what the trashes have kept of a path, if there is a trash.
+pub(super) fn discard(path: &Path) -> Result<()> {
+    if same_filesystem(path).any(|top| top.join(OsStr::from_bytes(TRASH_NAME)).read_dir().is_ok()) {
+        free(path, None).with_context(|| format!("cannot free {} in the trash", path.display()))?;
+    }
+    Ok(())
+}
+
+fn free(path: &Path, older_than: Option<Duration>) -> Result<Freed> {
+    let selection = Selection::new(path)?;
+    let age_s = older_than.map_or(i64::MIN, |age| i64::try_from(age.as_secs()).unwrap_or(i64::MAX));
     let now_s = Timestamp::now().secs;
     let (mut files, mut bytes, mut denied) = (0u64, 0u64, 0u64);
     for (_, day_dirs) in selection.days()? {
@@ -526,6 +542,11 @@ fn empty(options: &EmptyOptions) -> Result<ExitCode> {
             day_dir.walk(&mut Walk { file: &mut file, dir: &mut dir, denied: &mut |_| {} })?;
         }
     }
+    Ok(Freed { files, bytes, denied })
+}
+
+fn empty(options: &EmptyOptions) -> Result<ExitCode> {
+    let Freed { files, bytes, denied } = free(&options.dir, options.older_than)?;
     println!("{} freed, {}", show::counted(files, "file", "files"), units::size(bytes));
     if denied > 0 {
         let left = show::counted(denied, "file stays that is", "files stay that are");

@@ -103,6 +103,7 @@ mod released;
 mod salvage;
 mod scheduler_rollback;
 mod schedulers;
+mod snapshot_changes;
 mod snapshot_commands;
 mod snapshot_space;
 mod snapshot_tools;

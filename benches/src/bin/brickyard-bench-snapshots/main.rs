@@ -4,6 +4,7 @@
 
 mod large;
 mod overhead;
+mod rollback;
 mod taking;
 mod versions;
 
@@ -61,6 +62,8 @@ enum Part {
     Clone,
     /// A mirror's run after 1 MiB has changed
     Mirror,
+    /// A rollback of 100 changed files in a tree of 100,000
+    Rollback,
 }
 
 fn main() -> ExitCode {
@@ -80,6 +83,7 @@ fn run() -> Result<()> {
             Part::Versions => versions::list(&mut cluster, &options),
             Part::Clone => large::copy(&cluster, &options),
             Part::Mirror => large::mirror(&cluster, &options),
+            Part::Rollback => rollback::changed_files(&cluster, &options),
         }?;
         finish(cluster)?;
     }

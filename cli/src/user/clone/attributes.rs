@@ -109,7 +109,8 @@ fn change_owner(
     Ok(if is_allowed(false)? { dropped } else { dropped | Mode::SGID })
 }
 
-fn xattr_names(node: &Node) -> Result<Vec<Vec<u8>>> {
+/// The names of the extended attributes, without the settings.
+pub fn xattr_names(node: &Node) -> Result<Vec<Vec<u8>>> {
     let mut list = vec![0; MAX_XATTR_BYTES];
     let length =
         fs::listxattr(node.handle(), &mut list[..]).context("cannot list the extended attributes")?;

@@ -110,7 +110,7 @@ fn open_created(parent: &Node, name: &OsStr, kind: FileType) -> Result<Node> {
 }
 
 /// Clones anything but a directory. It works under a temporary name, which it removes after a failure.
-fn clone_leaf(source: &Node, parent: &Node, name: &OsStr) -> Result<()> {
+pub fn clone_leaf(source: &Node, parent: &Node, name: &OsStr) -> Result<()> {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
     let temporary = OsString::from(format!(".brickyard-clone-{}-{now:x}", std::process::id()));
     let filled = if source.meta.is_file() {

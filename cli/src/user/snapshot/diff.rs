@@ -159,7 +159,8 @@ impl Collected {
 /// Whether more than the links of an inode has changed. `roots` are the raw views of the two snapshots.
 fn is_modified(change: &InodeChange, is_relinked: bool, roots: [&Path; 2]) -> Result<bool> {
     let InodeChange { old_path, new_path, before, after, has_new_data } = change;
-    let visible = |attr: &Attr| (attr.mode, attr.uid, attr.gid, attr.size, attr.atime, attr.mtime, attr.xattrs);
+    let visible =
+        |attr: &Attr| (attr.mode, attr.uid, attr.gid, attr.size, attr.atime, attr.mtime, attr.xattrs);
     if *has_new_data || visible(before) != visible(after) {
         return Ok(true);
     }
@@ -190,7 +191,12 @@ pub(super) fn can_ask_cluster(volume: &Volume) -> bool {
     rustix::process::geteuid().is_root() && volume.is_whole()
 }
 
-fn from_cluster(volume: &Volume, from: &SnapshotInfo, to: &SnapshotInfo, top: &Path) -> Result<BTreeSet<Line>> {
+fn from_cluster(
+    volume: &Volume,
+    from: &SnapshotInfo,
+    to: &SnapshotInfo,
+    top: &Path,
+) -> Result<BTreeSet<Line>> {
     let (mut all, mut added, mut modified) = (Collected::default(), Vec::new(), Vec::new());
     for difference in volume.diff(from.id, to.id) {
         match difference.context("cannot compare the snapshots")? {

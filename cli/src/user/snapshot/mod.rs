@@ -6,6 +6,7 @@
 mod diff;
 mod paths;
 mod restore;
+mod rollback;
 mod space;
 mod versions;
 
@@ -87,6 +88,11 @@ pub enum Command {
     /// Each line begins with + (added), - (removed), M (modified) or R (renamed). Only root sees renames, and only between
     /// two snapshots.
     Diff(diff::Options),
+    /// Make a tree equal to a snapshot, in place (root and the volume's owner)
+    ///
+    /// The command first takes the snapshot before-rollback-TIME, and prints how to undo the rollback. Stop the programs
+    /// that write in DIR. Exit code 0: the rollback is complete and durable; 1: it was rejected, or has to be run again.
+    Rollback(rollback::Options),
     /// Show how much space the deletion of each snapshot would free
     ///
     /// The figure is the file data that no other snapshot and no live file has, in one copy. Deleting several snapshots can
@@ -141,6 +147,7 @@ pub fn run(command: Command) -> Result<ExitCode> {
         }
         Command::Restore(options) => restore::run(&options)?,
         Command::Diff(options) => return diff::run(&options),
+        Command::Rollback(options) => return rollback::run(&options),
         Command::Space(options) => return space::run(&options),
         Command::Hold(HoldOptions { dir, name, tag }) => {
             let volume = volume::open(&dir)?;

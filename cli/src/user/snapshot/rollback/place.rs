@@ -1,0 +1,147 @@
+//! Opens the tree in the live volume and in snapshots. No symbolic link is followed.
+
+use std::ffi::{OsStr, OsString};
+use std::fs::Metadata;
+use std::io::{self, ErrorKind};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, bail, ensure};
+use backup::Node;
+use fs_client::volume::Volume;
+use rustix::fs::{self, CWD, Mode};
+use rustix::process::geteuid;
+use wire::meta::volume::SnapshotInfo;
+
+use crate::user::snapshot::diff::short_number;
+use crate::user::snapshot::paths::unless_missing;
+use crate::user::volume::shown;
+
+pub(super) const MIRROR_WORKSPACE: &str = ".brickyard-mirror";
+/// Root's directories with these names are not rolled back.
+const OMITTED: [&str; 2] = [".trash", MIRROR_WORKSPACE];
+/// Tells the directory of the snapshots from a stored one with its name.
+const MARKER_XATTR: &str = "user.brickyard.snapshots";
+/// The walks are recursive, and hold two descriptors for each level.
+pub(super) const MAX_DEPTH: usize = 256;
+pub(super) const CHANGED: &str = "it has changed since the rollback began, and is kept";
+
+/// An inode in a snapshot.
+pub(super) struct Place {
+    pub node: Node,
+    /// The path from the top of the tree.
+    pub path: PathBuf,
+}
+
+impl Place {
+    pub fn names(&self) -> Result<Vec<OsString>> {
+        self.node.names().with_context(|| format!("cannot list {}", printed(&self.path)))
+    }
+
+    pub fn child(&self, name: &OsStr) -> Result<Option<Place>> {
+        let path = self.path.join(name);
+        ensure!(path.iter().count() <= MAX_DEPTH, "{} lies more than {MAX_DEPTH} levels deep", shown(&path));
+        match Node::open(&self.node, name) {
+            Ok(node) => Ok(Some(Place { node, path })),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error).with_context(|| format!("cannot open {}", shown(&path))),
+        }
+    }
+
+    /// Opens a path below this directory.
+    pub fn get(&self, path: &Path) -> Result<Place> {
+        let node = open_below(&self.node, path).with_context(|| format!("cannot open {}", printed(path)))?;
+        Ok(Place { node, path: self.path.join(path) })
+    }
+
+    pub fn is_omitted(&self) -> bool {
+        self.node.meta.is_dir() && self.node.meta.uid() == 0 && self.path.file_name().is_some_and(is_reserved)
+    }
+}
+
+/// The tree in one snapshot.
+pub(super) struct Side {
+    pub snapshot: SnapshotInfo,
+    pub top: Place,
+}
+
+impl Side {
+    /// Opens what `DIR/.snapshots/NAME` shows. If a stored entry has the name `.snapshots`, it starts further up.
+    pub fn open(volume: &Volume, below: &Path, snapshot: SnapshotInfo) -> Result<Side> {
+        let root = Node::directory(volume.path())?;
+        // Only this view has the set-ID bits, the capabilities and the volume's inode numbers.
+        let view = Path::new(if geteuid().is_root() { ".raw" } else { "" });
+        let in_snapshots = view.join(OsStr::from_bytes(snapshot.name.as_bytes()));
+        for ancestor in below.ancestors() {
+            let snapshots = unless_missing(open_below(&root, &ancestor.join(".snapshots")))?;
+            let Some(snapshots) = snapshots.filter(is_virtual) else { continue };
+            let top =
+                unless_missing(open_below(&snapshots, &in_snapshots.join(below.strip_prefix(ancestor)?)))
+                    .with_context(|| format!("cannot open the snapshot {:?}", snapshot.name))?;
+            let Some(node) = top.filter(|top| top.meta.is_dir()) else { break };
+            return Ok(Side { snapshot, top: Place { node, path: PathBuf::new() } });
+        }
+        bail!("the snapshot {:?} has no directory {}", snapshot.name, printed(below))
+    }
+}
+
+fn is_virtual(snapshots: &Node) -> bool {
+    snapshots.meta.is_dir() && fs::getxattr(snapshots.handle(), MARKER_XATTR, &mut [0_u8; 32][..]).is_ok()
+}
+
+/// Opens the top of the live tree.
+pub(super) fn open_live(volume: &Volume, below: &Path) -> Result<Node> {
+    const ADVICE: &str = "`brickyard snapshot restore` brings back a file or a removed directory";
+    ensure!(!below.iter().any(is_reserved), "a trash and the workspace of a mirror are not rolled back");
+    let live = match open_below(&Node::open(CWD, volume.path())?, below) {
+        Err(error) if error.kind() == ErrorKind::NotFound => bail!("no such directory; {ADVICE}"),
+        opened => opened?,
+    };
+    ensure!(live.meta.is_dir(), "not a directory; {ADVICE}");
+    Ok(live)
+}
+
+pub(super) fn is_reserved(name: &OsStr) -> bool {
+    OMITTED.iter().any(|omitted| name == *omitted)
+}
+
+/// Opens a relative path. The empty path names `top`.
+pub(super) fn open_below(top: &Node, path: &Path) -> io::Result<Node> {
+    path.iter().try_fold(Node::open(top, ".")?, Node::open)
+}
+
+/// A relative path for a message.
+pub(super) fn printed(path: &Path) -> String {
+    shown(&Path::new(".").join(path))
+}
+
+/// Refuses a live inode unless it is the one that the start has.
+pub(super) fn require_same(live: &Metadata, start: &Metadata) -> Result<()> {
+    ensure!(live.dev() == start.dev(), "another filesystem is mounted there");
+    let is_same = short_number(live) == short_number(start) && live.file_type() == start.file_type();
+    ensure!(is_same, CHANGED);
+    Ok(())
+}
+
+/// Only root could create another user's inode again, or give it attributes.
+pub(super) fn require_own(place: &Place) -> Result<()> {
+    let user = geteuid();
+    ensure!(
+        user.is_root() || user.as_raw() == place.node.meta.uid(),
+        "{} belongs to another user; ask root for the rollback",
+        printed(&place.path)
+    );
+    Ok(())
+}
+
+/// Lets the owner change or move a live directory. Root needs no such permission.
+pub(super) fn make_writable(directory: &Node) -> Result<()> {
+    if directory.meta.is_dir() && !geteuid().is_root() {
+        let mode = Mode::from_raw_mode(directory.handle().metadata()?.mode());
+        if !mode.contains(Mode::RWXU) {
+            fs::chmod(directory.handle(), mode | Mode::RWXU)?;
+        }
+    }
+    Ok(())
+}
