@@ -1,6 +1,6 @@
 //! Tells the plan where to look for changes, and where each directory has moved.
 //!
-//! Root reads both from the cluster's diff. Another user, and a mount of a part of the volume, walk both snapshots.
+//! Root reads both from the cluster's diff. Another user walks both snapshots.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ffi::{OsStr, OsString};
