@@ -116,12 +116,15 @@ pub fn open(dir: &Path) -> Result<Volume> {
     if matches!(error, VolumeError::Rejected(VolumeRejection::NotVolume))
         && let Some(outer) = Volume::containing(dir).with_context(|| shown(dir))?
     {
+        if !outer.is_whole() {
+            return Err(VolumeError::OutsideMount).context(shown(dir));
+        }
         bail!("{} is not a volume, but lies in the volume {}", shown(dir), shown(outer.path()));
     }
     Err(error).context(shown(dir))
 }
 
-/// Opens the volume that contains a path, and returns the path within that volume. From the volume on, the path need not
+/// Opens the volume that contains a path, and returns the path below [`Volume::path`]. From there on, the path need not
 /// exist, and no symbolic link is followed.
 ///
 /// # Errors

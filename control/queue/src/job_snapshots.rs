@@ -14,10 +14,11 @@ use std::path::{Path, PathBuf};
 use files::{At, Result, disk, refuse};
 use plan::JobId;
 use plan::ids::plain_number;
+use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-/// The directory in a volume's root that shows its snapshots.
+/// The directory that shows the snapshots, in every directory of a volume.
 const SNAPSHOTS: &str = ".snapshots";
 /// Only that directory has this extended attribute, and not one that a user has named so.
 const MARKER: &str = "user.brickyard.snapshots";
@@ -77,14 +78,32 @@ impl JobSnapshot {
     }
 }
 
-/// The [`SNAPSHOTS`] of the volume that contains a directory, and the directory's path in that volume.
+fn is_snapshot_dir(path: &Path) -> bool {
+    rustix::fs::lgetxattr(path, MARKER, &mut [0_u8; 32][..]).is_ok()
+}
+
+/// Whether the parent of a directory is on another mount. Linux marks the root of a bind mount since 5.8.
+fn is_mount_root(dir: &Path) -> bool {
+    let stat = |path: &Path| rustix::fs::statx(CWD, path, AtFlags::empty(), StatxFlags::empty());
+    let (Ok(own), Ok(parent)) = (stat(dir), stat(dir.parent().unwrap_or(dir))) else { return true };
+    own.stx_attributes.contains(StatxAttributes::MOUNT_ROOT)
+        || (own.stx_dev_major, own.stx_dev_minor) != (parent.stx_dev_major, parent.stx_dev_minor)
+}
+
+/// The highest [`SNAPSHOTS`] at or above a directory on its mount, and the directory's path in each snapshot there.
 fn locate(directory: &Path) -> Result<(PathBuf, PathBuf)> {
     let real = directory.canonicalize().at("find", directory)?;
-    let is_volume =
-        |root: &&Path| rustix::fs::lgetxattr(root.join(SNAPSHOTS), MARKER, &mut [0_u8; 32][..]).is_ok();
-    let found = real.ancestors().find(is_volume).and_then(|root| Some((root, real.strip_prefix(root).ok()?)));
-    match found {
-        Some((root, below)) if !below.starts_with(SNAPSHOTS) => Ok((root.join(SNAPSHOTS), below.to_owned())),
+    let mut top = None;
+    for dir in real.ancestors() {
+        if is_snapshot_dir(&dir.join(SNAPSHOTS)) {
+            top = Some(dir);
+        }
+        if is_mount_root(dir) {
+            break;
+        }
+    }
+    match top.and_then(|top| Some((top, real.strip_prefix(top).ok()?))) {
+        Some((top, below)) if !real.ancestors().any(is_snapshot_dir) => Ok((top.join(SNAPSHOTS), below.to_owned())),
         _ => refuse(format!(
             "-snapshot needs a working directory in a volume, and {} is in none; root makes one with `brickyard volume \
              create`",

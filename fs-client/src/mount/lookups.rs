@@ -19,6 +19,7 @@ use std::sync::{Arc, Mutex};
 use wire::id::Ino;
 use wire::meta::{Attr, FileKind, KernelCheck, SeenEntry};
 
+use super::kernel::Request;
 use super::process;
 use crate::locked;
 
@@ -35,6 +36,12 @@ pub(super) struct Caller {
     pub(super) thread: u32,
     pub(super) uid: u32,
     pub(super) gid: u32,
+}
+
+impl Caller {
+    pub(super) fn of(request: &Request<'_>) -> Caller {
+        Caller { thread: request.pid, uid: request.uid, gid: request.gid }
+    }
 }
 
 /// A directory, and a keyed hash of a name in it.

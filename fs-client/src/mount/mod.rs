@@ -32,6 +32,7 @@ mod root;
 mod same_call;
 mod settings_attribute;
 mod sqlite;
+mod syscall;
 mod table;
 mod trash;
 mod unprivileged;

@@ -30,9 +30,11 @@ const SET_GROUP_ID: u16 = 0o2000;
 const STICKY: u16 = 0o1000;
 const READ: u16 = 4;
 const WRITE: u16 = 2;
+const SEARCH: u16 = 1;
 
 const CAP_CHOWN: u64 = 1 << 0;
 const CAP_DAC_OVERRIDE: u64 = 1 << 1;
+const CAP_DAC_READ_SEARCH: u64 = 1 << 2;
 const CAP_FOWNER: u64 = 1 << 3;
 const CAP_FSETID: u64 = 1 << 4;
 
@@ -109,6 +111,20 @@ impl Access {
             Err(error) => Err(error),
         }
     }
+}
+
+/// Whether the rules of Linux let a caller search a directory. `acl` is the value of its access ACL, or empty.
+pub(super) fn may_search(caller: Caller, dir: &Attr, acl: &[u8]) -> bool {
+    let is_owner = caller.uid == dir.uid;
+    if (is_owner && dir.mode & 0o100 != 0) || (acl.is_empty() && dir.mode & 0o111 == 0o111) {
+        return true;
+    }
+    // A group that `/proc` does not show could have fewer rights than other users.
+    if process::supplementary_groups(caller.thread, caller.uid).is_none() {
+        return caller.uid == 0;
+    }
+    let access = Access::of(caller, dir.clone());
+    access.has(CAP_DAC_OVERRIDE | CAP_DAC_READ_SEARCH) || (!is_owner && access.has_rights(acl, SEARCH))
 }
 
 fn require(is_permitted: bool) -> Result<(), Error> {

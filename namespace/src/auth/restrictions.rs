@@ -165,7 +165,11 @@ impl Guard<'_> {
                 allow(
                     !(matches!(read.0.query, SnapshotQuery::Paths { .. }) && self.restrictions.hides_files()),
                 )?;
-                self.in_snapshot(read.0.snapshot, |guard| guard.admit(&mut read.0.as_live()))
+                self.in_snapshot(read.0.snapshot, |guard| match read.0.as_live() {
+                    // A mount checks its users against the permissions that the directories above the top had.
+                    F::GetXattr { ino, name } if name == ACL_ACCESS && guard.leads_to_top(ino)? => Ok(()),
+                    mut request => guard.admit(&mut request),
+                })
             }
             F::Lock(lock) | F::TestLock(lock) | F::AwaitLock { lock, .. } => {
                 self.require_any(lock.ino, READ | WRITE)

@@ -9,7 +9,8 @@ use crate::user::volume::relative;
 
 /// The directory that has the trash of `dir`, whose rule is that of `ruling`.
 pub(super) fn top(dir: &Path, ruling: &Path) -> PathBuf {
-    let volume = Volume::containing(dir).ok().flatten().map(|volume| volume.path().to_owned());
+    let volume = Volume::containing(dir).ok().flatten().filter(Volume::is_whole);
+    let volume = volume.map(|volume| volume.path().to_owned());
     volume.filter(|root| root.starts_with(ruling)).unwrap_or_else(|| ruling.to_owned())
 }
 

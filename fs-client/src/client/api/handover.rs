@@ -57,7 +57,7 @@ impl Frozen<'_> {
             rpc: files.rpc.save(),
             namespace: files.namespace.save(),
             files: files.save(in_use, attachments)?,
-            snapshots: Some(files.rpc.snapshots.save(attachments)?),
+            snapshots: Some(files.rpc.snapshots.save(files.rpc.map().version(), attachments)?),
         })
     }
 

@@ -8,14 +8,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use wire::id::{Ino, SnapshotId};
-use wire::meta::volume::{SNAPSHOTS_NAME, SnapshotQuery, VolumeReply, VolumeRequest};
+use wire::meta::volume::{SNAPSHOTS_NAME, SnapshotQuery, SnapshotRef, VolumeReply, VolumeRequest};
 use wire::meta::{Attr, FsReply, FsRequest, Name};
 use wire::status::FsError;
 use wire::version::{Added, SNAPSHOTS};
 
 use super::Client;
 use crate::client::file::{File, OpenOptions};
-use crate::client::rpc::{Origin, SnapshotDir, is_virtual};
+use crate::client::rpc::{Ancestor, Origin, SnapshotDir, Style, View, is_virtual};
 use crate::error::Error;
 
 /// A handle for reading, which is closed when this is dropped.
@@ -28,7 +28,7 @@ impl Drop for Reading<'_> {
 }
 
 fn origin_in(volume: Ino, id: SnapshotId, ino: Ino) -> Origin {
-    Origin { view: SnapshotDir { volume, is_raw: true }.view(id), ino }
+    Origin { view: View::whole(SnapshotRef { volume, id }, Style::Raw), ino }
 }
 
 impl Client {
@@ -80,7 +80,39 @@ impl Client {
         self.rpc().snapshots.origin(ino)
     }
 
-    /// The attributes of the snapshot directory, if an entry is that.
+    /// The root of the volume that contains a live inode.
+    pub(crate) async fn find_volume(&self, ino: Ino) -> Result<Option<Ino>, Error> {
+        if self.map().version() < SNAPSHOTS {
+            return Ok(None);
+        }
+        // The directory may have been created or renamed under a delegation.
+        self.namespace().until_all_known().await?;
+        self.rpc().find_volume(ino, self.rpc().deadline()).await
+    }
+
+    /// The volume whose snapshots a directory lists.
+    pub(crate) async fn listed_volume(&self, dir: SnapshotDir) -> Result<Ino, Error> {
+        self.rpc().listed_volume(dir, self.rpc().deadline()).await
+    }
+
+    /// The directories that were above the top of a view, if the client can read them all.
+    pub(crate) async fn ancestors(&self, view: View) -> Result<Option<Vec<Arc<Ancestor>>>, Error> {
+        self.rpc().ancestors(view).await
+    }
+
+    /// The attributes of the snapshot directory of any directory in a volume. [`Client::lookup`] finds only that of a
+    /// volume's root, because any other needs a check of the user.
+    pub(crate) async fn look_up_snapshot_dir(&self, dir: SnapshotDir) -> Result<Attr, Error> {
+        let volume = self.find_volume(dir.live).await?.ok_or(FsError::NotFound)?;
+        let live = match self.known_inode(dir.live) {
+            Some(known) => known,
+            None => self.getattr(dir.live).await?,
+        };
+        self.rpc().note_live_dir(&live, volume);
+        Ok(self.rpc().snapshot_dir_attr(dir))
+    }
+
+    /// The attributes of the snapshot directory in a volume's root, if an entry is that.
     pub(super) async fn snapshot_dir_at(&self, parent: Ino, name: &Name) -> Result<Option<Attr>, Error> {
         if name.as_bytes() != SNAPSHOTS_NAME {
             return Ok(None);
@@ -89,10 +121,11 @@ impl Client {
             Some(known) => known,
             None => Box::pin(self.get_attr(parent)).await?,
         };
-        Ok(dir
-            .is_volume
-            .0
-            .then(|| self.rpc().snapshot_dir_attr(SnapshotDir { volume: parent, is_raw: false })))
+        if !dir.is_volume.0 {
+            return Ok(None);
+        }
+        self.rpc().note_live_dir(&dir, parent);
+        Ok(Some(self.rpc().snapshot_dir_attr(SnapshotDir::new(parent))))
     }
 
     /// Refuses to remove, move or replace the snapshot directory. The namespace would not find it.
@@ -121,9 +154,8 @@ impl Client {
                 Ok(_) => return Err(Error::unexpected("the namespace", "paths")),
                 // The namespace has one error for a missing inode and for a missing snapshot.
                 Err(error) if error.is_gone() => {
-                    let root =
-                        rpc.root_attr(SnapshotDir { volume, is_raw: true }, id, rpc.deadline()).await?;
-                    return root.map(|_| paths).ok_or(error);
+                    let root = origin_in(volume, id, volume);
+                    return rpc.ask_snapshot(root, SnapshotQuery::GetAttr, rpc.deadline()).await.map(|_| paths);
                 }
                 Err(error) => return Err(error),
             }

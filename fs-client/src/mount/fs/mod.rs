@@ -55,6 +55,7 @@ pub(crate) struct Adapter {
     same_call: Arc<SameCall<(Attr, u64)>>,
     by_name: Arc<ByName>,
     lookups: Arc<Lookups>,
+    hiding: Arc<Hiding>,
     pub(super) pages: Arc<PageCache>,
     pub(super) kernel: Arc<KernelPages>,
     shared_memory: Arc<SharedMemoryFiles>,
@@ -93,15 +94,18 @@ mod control;
 mod data;
 mod flags;
 mod guards;
+mod hiding;
 mod locks;
 mod names;
 mod opening;
 mod private;
 mod saved;
+mod snapshot_dirs;
 mod snapshots;
 mod watches;
 mod xattrs;
 
+use hiding::Hiding;
 pub(super) use saved::SavedAdapter;
 pub use xattrs::SYNC_XATTR;
 use xattrs::is_neither;
@@ -146,8 +150,10 @@ impl Adapter {
         client.follow_appends(move |ino| weak.upgrade().iter().for_each(|it| drop(it.lock_inode(ino))));
         let (pages, lookups) =
             (Arc::new(PageCache::new(client.clone(), kernel.clone())), Arc::<Lookups>::default());
+        let lent = Arc::new(Lent::new(client.clone(), root, pages.clone(), kernel.clone(), lookups.clone()));
         Self {
-            lent: Arc::new(Lent::new(client.clone(), root, pages.clone(), kernel.clone(), lookups.clone())),
+            hiding: Arc::new(Hiding::new(lent.clone())),
+            lent,
             pages,
             kernel,
             client,
@@ -326,7 +332,7 @@ impl Adapter {
         if is_virtual(ino) && !snapshots::is_served_as_live(ino, &request.operation) {
             return self.dispatch_virtual(ino, request, reply);
         }
-        let caller = Caller { thread: request.pid, uid: request.uid, gid: request.gid };
+        let caller = Caller::of(request);
         let reply = self.follow_change(request, reply);
         match request.operation {
             O::Lookup { name } => self.lookup(caller, ino, name, reply),

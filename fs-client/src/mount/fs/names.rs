@@ -5,11 +5,12 @@ use std::time::Duration;
 use rustix::fs::RenameFlags;
 use rustix::io::Errno;
 use wire::id::Ino;
+use wire::meta::volume::SNAPSHOTS_NAME;
 use wire::meta::{AttrChanges, FileKind, KernelCheck, Name, RenameMode, TRASH_NAME};
 use wire::status::FsError;
 
 use super::{Adapter, after, snapshots};
-use crate::client::{Client, is_virtual, without_privileges};
+use crate::client::{Client, SnapshotDir, is_virtual, without_privileges};
 use crate::config::Sharing;
 use crate::error::Error;
 use crate::mount::convert::{self, errno, name};
@@ -72,6 +73,11 @@ impl Adapter {
                 if attr.nlink == 0 { Err(FsError::Stale.into()) } else { Ok(attr) }
             }),
             volume::CONTROL_NAME => volume::look_up_control(parent, reply),
+            volume::LONG_SNAPSHOTS_NAME => self.spawn(reply, |client, reply| async move {
+                let dir = SnapshotDir { has_long_name: true, ..SnapshotDir::new(parent) };
+                let attr = or_reply!(reply, client.look_up_snapshot_dir(dir).await);
+                snapshots::reply_entry(&client, reply, parent, attr);
+            }),
             _ => self.look_up_entry(caller, (parent, entry), reply),
         }
     }
@@ -80,6 +86,7 @@ impl Adapter {
         let (is_watch, thread) = (changes::is_watch(entry), caller.thread);
         // The lookup of a trash waits for the delegated removals.
         let is_trash = entry == TRASH_NAME;
+        let hiding = (entry == SNAPSHOTS_NAME).then(|| self.hiding.clone());
         let pending = match self.needs_recheck(caller) {
             true => self.lookups.begin(caller, (parent, entry)),
             false => PendingLookup::default(),
@@ -94,6 +101,7 @@ impl Adapter {
         };
         if !is_watch
             && !is_trash
+            && hiding.is_none()
             && let Some(found) = self.client.known_name(parent, &entry)
             && found.as_ref().is_none_or(|attr| self.lent.has_rights(attr))
         {
@@ -110,7 +118,13 @@ impl Adapter {
                 };
             }
             let changes = client.changes();
-            let found = match client.lookup(parent, entry.clone()).await {
+            let mut found = client.lookup(parent, entry.clone()).await;
+            if let Some(hiding) = hiding
+                && matches!(found, Err(Error::Fs(FsError::NotFound)))
+            {
+                found = Box::pin(hiding.look_up(&client, thread, parent)).await;
+            }
+            let found = match found {
                 Ok(attr) if is_virtual(attr.ino) => {
                     return snapshots::reply_entry(&client, reply, parent, attr);
                 }

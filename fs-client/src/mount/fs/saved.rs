@@ -83,6 +83,7 @@ impl Adapter {
             lookups: _,
             // Caches.
             same_call: _,
+            hiding: _,
             pages: _,
             kernel: _,
         } = self;

@@ -15,28 +15,27 @@ use wire::id::Ino;
 use wire::meta::{Attr, FileKind, LockMode};
 use wire::status::FsError;
 
-use super::{Adapter, answer_data, answer_errno};
-use crate::client::{CAPABILITIES, Client, OpenOptions, Reader, SnapshotDir, is_virtual};
+use super::{Adapter, answer_data};
+use crate::client::{CAPABILITIES, Client, OpenOptions, Reader, SnapshotDir, Style, is_virtual};
 use crate::error::Error;
 use crate::mount::convert::{self, answer_xattr, errno, name};
 use crate::mount::kernel::{Listing, OPEN_KEEP_CACHE, OPEN_NO_FLUSH, Operation, Reply, Request};
-use crate::mount::volume::User;
+use crate::mount::lookups::Caller;
+use crate::mount::volume::MARKER;
 
 /// How long the kernel may cache what never changes.
 const CACHED_FOR: Duration = Duration::from_secs(3600);
 const SET_ID_BITS: u16 = 0o6000;
 const PERMISSION_BITS: u16 = 0o777;
-/// The volume's inode number. Only a snapshot directory has this attribute, so it tells one from a stored directory.
-const MARKER: &[u8] = b"user.brickyard.snapshots";
 
 /// Rule 3.
 pub(super) fn hides_privileges(client: &Client, ino: Ino) -> bool {
-    is_virtual(ino) && client.origin(ino).is_none_or(|origin| !origin.view.is_raw)
+    is_virtual(ino) && client.origin(ino).is_none_or(|origin| !origin.view.is_raw())
 }
 
 /// The `st_ino` of an inode. In the ordinary view it differs from the live one, or `cp` would see one file in both.
-fn shown_number(client: &Client, ino: Ino) -> Ino {
-    client.origin(ino).filter(|origin| origin.view.is_raw).map_or(ino, |origin| origin.ino)
+pub(super) fn shown_number(client: &Client, ino: Ino) -> Ino {
+    client.origin(ino).filter(|origin| origin.view.is_raw()).map_or(ino, |origin| origin.ino)
 }
 
 /// The attributes that programs see.
@@ -85,11 +84,11 @@ impl Adapter {
     /// Any other request about a virtual inode.
     pub(super) fn dispatch_virtual(&self, ino: Ino, request: &Request<'_>, reply: Reply) {
         use Operation as O;
-        let managed = SnapshotDir::of(ino).filter(|dir| !dir.is_raw);
-        match (request.operation, managed) {
+        match (request.operation, SnapshotDir::of(ino)) {
             // Only file handles are looked up so, and no virtual number outlives its mount.
             (O::Lookup { name: b"." | b".." }, _) => reply.error(Errno::STALE),
-            (O::Lookup { name }, _) => self.look_up_virtual(ino, name, reply),
+            (O::Lookup { name }, Some(dir)) => self.look_up_snapshot(request, dir, name, reply),
+            (O::Lookup { name }, None) => self.look_up_virtual(ino, name, reply),
             (O::GetAttr { .. }, _) => self.stat_virtual(ino, Reply::attr, reply),
             (O::StatX, _) => self.stat_virtual(ino, Reply::statx, reply),
             (O::GetXattr { name, size }, _) => self.getxattr_virtual((ino, request), name, size, reply),
@@ -97,8 +96,11 @@ impl Adapter {
             (O::Read { handle, offset, size, .. }, _) => {
                 self.read_virtual(handle, offset, size as usize, reply)
             }
-            (O::ReadDir { handle, offset, size }, _) => self.list_virtual(handle, offset, size, false, reply),
-            (O::ReadDirPlus { handle, offset, size }, _) => {
+            (O::ReadDir { handle, offset, size } | O::ReadDirPlus { handle, offset, size }, Some(_)) => {
+                self.list_snapshots(request, handle, offset, size, reply)
+            }
+            (O::ReadDir { handle, offset, size }, None) => self.list_virtual(handle, offset, size, false, reply),
+            (O::ReadDirPlus { handle, offset, size }, None) => {
                 self.list_virtual(handle, offset, size, true, reply)
             }
             (O::Flush { .. } | O::Fsync { .. } | O::FsyncDir { .. }, _) => reply.ok(),
@@ -108,8 +110,19 @@ impl Adapter {
             }
             (O::SetLock { .. }, _) => reply.ok(),
             (O::GetLock(_), _) => reply.lock(None, 0),
-            (O::MkDir { name, .. }, Some(dir)) => self.take_snapshot(request.uid, dir, name, reply),
-            (O::RmDir { name }, Some(dir)) => self.delete_snapshot(request.uid, dir, name, reply),
+            (O::MkDir { name, .. }, Some(dir)) if dir.style == Style::Names => {
+                self.take_snapshot(request, dir, name, reply)
+            }
+            (O::RmDir { name }, Some(dir)) if dir.style == Style::Names => {
+                self.delete_snapshot(request.uid, dir, name, reply)
+            }
+            (O::SetAttr(_) | O::Create { .. } | O::MkNod { .. } | O::Symlink { .. }, Some(dir))
+                if dir.style == Style::Names =>
+            {
+                let hiding = self.hiding.clone();
+                let caller = Caller::of(request);
+                self.spawn(reply, |client, reply| async move { hiding.replace(&client, caller, dir, reply).await });
+            }
             (O::Rename { new_parent, .. }, _) if !is_virtual(self.ino(new_parent)) => {
                 reply.error(Errno::XDEV)
             }
@@ -123,9 +136,7 @@ impl Adapter {
         self.spawn(reply, |client, reply| async move {
             match client.lookup(dir, entry).await {
                 Ok(attr) => reply_entry(&client, reply, dir, attr),
-                Err(Error::Fs(FsError::NotFound)) if SnapshotDir::of(dir).is_none() => {
-                    reply.absent(CACHED_FOR)
-                }
+                Err(Error::Fs(FsError::NotFound)) => reply.absent(CACHED_FOR),
                 Err(error) => reply.error(error.errno_of_name()),
             }
         });
@@ -150,7 +161,10 @@ impl Adapter {
         reply: Reply,
     ) {
         match SnapshotDir::of(ino) {
-            Some(dir) if attribute == MARKER => answer_xattr(reply, size, Ok(dir.volume.to_string().into())),
+            Some(dir) if attribute == MARKER => self.spawn(reply, |client, reply| async move {
+                let volume = or_reply!(reply, client.listed_volume(dir).await);
+                answer_xattr(reply, size, Ok(volume.to_string().into()));
+            }),
             _ if hides_privileges(&self.client, ino) => reply.error(Errno::NODATA),
             _ => self.getxattr((ino, request.uid, request.pid), attribute, size, reply),
         }
@@ -183,7 +197,6 @@ impl Adapter {
 
     fn list_virtual(&self, handle: u64, offset: u64, size: u32, with_attrs: bool, reply: Reply) {
         let dir = or_bad_handle!(reply, self.dirs.get(handle));
-        let cached_for = names_cached_for(dir.ino);
         self.spawn(reply, |client, reply| async move {
             let mut listing = Listing::new(size);
             let listed = dir.list(&client, offset, |line| {
@@ -192,32 +205,12 @@ impl Adapter {
                     return listing.add(number.0, line.position, kind, line.name);
                 }
                 let known = || {
-                    let entry = line.entry.filter(|_| !cached_for.is_zero())?;
-                    Some((shown(&client, client.known_inode(entry.ino)?), (cached_for, CACHED_FOR)))
+                    Some((shown(&client, client.known_inode(line.entry?.ino)?), (CACHED_FOR, CACHED_FOR)))
                 };
                 listing.add_with_node(line.ino.0, (number.0, line.position), (kind, line.name), known)
             });
             or_reply!(reply, listed.await);
             reply.listing(&listing);
-        });
-    }
-
-    fn take_snapshot(&self, uid: u32, dir: SnapshotDir, entry: &[u8], reply: Reply) {
-        let entry = or_reply!(reply, name(entry));
-        self.spawn(reply, |client, reply| async move {
-            if let Err(error) = (User { client: &client, uid }).take(dir.volume, entry.clone()).await {
-                return reply.error(error.errno());
-            }
-            let root = or_reply!(reply, client.lookup(dir.ino(), entry).await);
-            reply_entry(&client, reply, dir.ino(), root);
-        });
-    }
-
-    fn delete_snapshot(&self, uid: u32, dir: SnapshotDir, entry: &[u8], reply: Reply) {
-        let entry = or_reply!(reply, name(entry));
-        self.spawn(reply, |client, reply| async move {
-            let deleted = User { client: &client, uid }.delete(dir.volume, &entry).await;
-            answer_errno(reply, deleted.map_err(|error| error.errno()));
         });
     }
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use rustix::io::Errno;
 use tokio::time::Instant;
 use wire::id::Ino;
+use wire::meta::volume::SNAPSHOTS_NAME;
 use wire::meta::{Attr, FileKind, Name, TRASH_NAME};
 use wire::timing::LEASE;
 
@@ -71,8 +72,8 @@ impl Offer<'_> {
 
     /// Returns the end of the loan of a name, or of its absence.
     fn name(&mut self, (dir, name): (Ino, &Name), found: Option<&Attr>) -> Option<Instant> {
-        // The lookup of a trash waits for this client's delegated removals.
-        if name.as_bytes() == TRASH_NAME {
+        // The lookup of a trash waits for this client's delegated removals. What `.snapshots` names depends on the call.
+        if [TRASH_NAME, SNAPSHOTS_NAME].contains(&name.as_bytes()) {
             return None;
         }
         let lent = self.lent;

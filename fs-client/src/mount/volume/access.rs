@@ -26,7 +26,7 @@ use crate::client::Client;
 use crate::error::Error;
 
 /// Every user may take a snapshot whose name begins with this. The namespace limits their number and their age.
-pub(super) const JOB_PREFIX: &str = "job-";
+pub(in crate::mount) const JOB_PREFIX: &str = "job-";
 
 /// A user of a mount.
 #[derive(Debug, Clone, Copy)]

@@ -14,6 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use wire::id::Ino;
+use wire::meta::volume::VolumeRequest;
 use wire::meta::{Attr, Timestamp};
 
 use super::VolumeError;
@@ -84,6 +85,11 @@ impl ControlHandle {
 
 pub(in crate::mount) async fn run(user: User<'_>, dir: Ino, call: Call) -> Outcome {
     match call {
+        // Any directory of a volume lists its snapshots.
+        Call::Volume(VolumeRequest::Snapshots { .. }) => {
+            let volume = user.client.find_volume(dir).await?.unwrap_or(dir);
+            user.request(VolumeRequest::Snapshots { volume }).await.map(Answer::Volume)
+        }
         Call::Volume(request) => user.request(request).await.map(Answer::Volume),
         Call::Space { from } => super::space::measure(user, dir, from).await,
         Call::Paths { snapshot, ino } => {

@@ -15,6 +15,10 @@ use crate::mount::kernel::VOLUME_CALL_BYTES;
 
 /// The name of the control file. No stored name is as long.
 pub(in crate::mount) const CONTROL_NAME: &[u8] = &[b'%'; MAX_NAME_BYTES + 1];
+/// A second name of each `.snapshots`. No stored name is as long, so none hides it.
+pub(in crate::mount) const LONG_SNAPSHOTS_NAME: &[u8] = &[b'@'; MAX_NAME_BYTES + 1];
+/// The volume's inode number. Only a snapshot directory has this attribute, so it tells one from a stored directory.
+pub(in crate::mount) const MARKER: &[u8] = b"user.brickyard.snapshots";
 
 /// A call about the directory that has the control file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -14,6 +14,7 @@ mod error;
 mod messages;
 mod space;
 
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io::Read;
 use std::ops::Range;
@@ -23,7 +24,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxAttributes, StatxFlags};
 use rustix::io::Errno;
 use wire::id::{Ino, SnapshotId};
 use wire::meta::Name;
@@ -32,11 +33,11 @@ use wire::meta::volume::{
     VolumeInfo, VolumeRejection, VolumeReply, VolumeRequest,
 };
 
-pub(super) use access::User;
+pub(super) use access::{JOB_PREFIX, User};
 pub(super) use control::{ControlHandle, SavedControl, controlled, look_up_control};
 pub use error::{Allowed, VolumeError};
 use messages::{Answer, Outcome};
-pub(super) use messages::{CONTROL_NAME, Call};
+pub(super) use messages::{CONTROL_NAME, Call, LONG_SNAPSHOTS_NAME, MARKER};
 
 use super::kernel::volume_call;
 use crate::client::RAW_NAME;
@@ -88,10 +89,33 @@ impl Dir {
         }
     }
 
+    /// Whether an entry is the snapshot directory, and no stored one.
+    fn shows_snapshots_as(&self, name: &[u8]) -> bool {
+        rustix::fs::lgetxattr(self.path.join(OsStr::from_bytes(name)), MARKER, &mut [0_u8; 32][..]).is_ok()
+    }
+
     /// The volume that contains the directory.
     fn volume(&self) -> Result<VolumeInfo, VolumeError> {
         self.describe(VolumeRequest::Find { ino: self.ino })
     }
+}
+
+/// The highest directory of a volume that the mount of `dir` shows. Linux marks the root of a bind mount since 5.8.
+fn top_of(dir: &Path, root: Ino) -> Result<&Path, VolumeError> {
+    let device = dir.metadata()?.dev();
+    let mut top = dir;
+    for ancestor in dir.ancestors() {
+        let found = ancestor.metadata()?;
+        if found.dev() != device {
+            break;
+        }
+        top = ancestor;
+        let attributes = rustix::fs::statx(CWD, top, AtFlags::empty(), StatxFlags::empty())?.stx_attributes;
+        if found.ino() == root.0 || attributes.contains(StatxAttributes::MOUNT_ROOT) {
+            break;
+        }
+    }
+    Ok(top)
 }
 
 fn invalid_reply(detail: impl std::fmt::Debug) -> VolumeError {
@@ -101,9 +125,11 @@ fn invalid_reply(detail: impl std::fmt::Debug) -> VolumeError {
 
 /// A volume on a mount. It keeps the root directory open, so a rename does not redirect its calls.
 ///
-/// Every call can fail with any [`VolumeError`].
+/// Every call can fail with any [`VolumeError`]. If the mount shows [only a part](Volume::is_whole) of the volume, the
+/// snapshots can be listed and read, and any other call fails with [`VolumeError::OutsideMount`].
 #[derive(Debug)]
 pub struct Volume {
+    /// The volume's root, or the highest directory of the volume that the mount shows.
     root: Dir,
     info: VolumeInfo,
 }
@@ -134,8 +160,8 @@ impl Volume {
     pub fn containing(path: &Path) -> Result<Option<Volume>, VolumeError> {
         let path = path.canonicalize()?;
         let dir = path.parent().filter(|_| !path.is_dir()).unwrap_or(&path);
-        let root = match Dir::open(dir)?.volume() {
-            Ok(info) => info.root,
+        let info = match Dir::open(dir)?.volume() {
+            Ok(info) => info,
             Err(
                 VolumeError::Rejected(VolumeRejection::NotVolume)
                 | VolumeError::Unsupported
@@ -143,14 +169,16 @@ impl Volume {
             ) => return Ok(None),
             Err(error) => return Err(error),
         };
-        let device = dir.metadata()?.dev();
-        for ancestor in dir.ancestors() {
-            let found = ancestor.metadata()?;
-            if (found.dev(), found.ino()) == (device, root.0) {
-                return Volume::open(ancestor).map(Some);
-            }
+        let top = top_of(dir, info.root)?;
+        let root = Dir::open(top)?;
+        if root.ino == info.root {
+            return Volume::open(top).map(Some);
         }
-        Err(VolumeError::OutsideMount)
+        // A mount of 0.3.0 shows snapshots only in a volume's root.
+        if !root.shows_snapshots_as(LONG_SNAPSHOTS_NAME) {
+            return Err(VolumeError::OutsideMount);
+        }
+        Ok(Some(Volume { root, info }))
     }
 
     /// Lists all volumes of the cluster that `dir` belongs to. Only root may.
@@ -167,7 +195,7 @@ impl Volume {
         }
     }
 
-    /// The canonical path that the root had when it was opened.
+    /// The canonical path that the root had when it was opened. On a mount of a subdirectory, it is that directory's.
     pub fn path(&self) -> &Path {
         &self.root.path
     }
@@ -182,28 +210,36 @@ impl Volume {
         &self.info
     }
 
-    /// Where users read a snapshot.
+    /// Where users read [`Volume::path`] in a snapshot.
     pub fn snapshot_path(&self, name: &Name) -> PathBuf {
-        self.below(&[SNAPSHOTS_NAME, name.as_bytes()])
+        let is_hidden = !self.is_whole() && !self.root.shows_snapshots_as(SNAPSHOTS_NAME);
+        self.below(&[if is_hidden { LONG_SNAPSHOTS_NAME } else { SNAPSHOTS_NAME }, name.as_bytes()])
     }
 
     /// Where root reads a snapshot with its set-ID bits, its capabilities and the inode numbers of the volume.
     pub fn raw_path(&self, name: &Name) -> PathBuf {
-        self.below(&[SNAPSHOTS_NAME, RAW_NAME, name.as_bytes()])
+        // Below a volume's root, a user could put a forged `.snapshots` into root's way at any time.
+        let snapshots = if self.is_whole() { SNAPSHOTS_NAME } else { LONG_SNAPSHOTS_NAME };
+        self.below(&[snapshots, RAW_NAME, name.as_bytes()])
     }
 
     fn below(&self, names: &[&[u8]]) -> PathBuf {
-        names.iter().fold(self.root.path.clone(), |path, name| path.join(std::ffi::OsStr::from_bytes(name)))
+        names.iter().fold(self.root.path.clone(), |path, name| path.join(OsStr::from_bytes(name)))
+    }
+
+    /// The root, for a call that concerns the whole volume.
+    fn whole(&self) -> Result<&Dir, VolumeError> {
+        if self.is_whole() { Ok(&self.root) } else { Err(VolumeError::OutsideMount) }
     }
 
     /// Makes a volume without snapshots an ordinary directory. Only root may.
     pub fn remove(self) -> Result<(), VolumeError> {
-        self.root.request(VolumeRequest::Remove { volume: self.root.ino }).map(drop)
+        self.whole()?.request(VolumeRequest::Remove { volume: self.root.ino }).map(drop)
     }
 
     /// Replaces the schedule. Only root may.
     pub fn set_schedule(&self, schedule: Schedule) -> Result<(), VolumeError> {
-        self.root.request(VolumeRequest::Schedule { volume: self.root.ino, schedule }).map(drop)
+        self.whole()?.request(VolumeRequest::Schedule { volume: self.root.ino, schedule }).map(drop)
     }
 
     /// Lists the snapshots, oldest first.
@@ -247,7 +283,7 @@ impl Volume {
             hold: hold.cloned(),
             is_temporary,
         };
-        match self.root.request(VolumeRequest::Take(new))? {
+        match self.whole()?.request(VolumeRequest::Take(new))? {
             VolumeReply::Snapshot(info) => Ok(info),
             other => Err(invalid_reply(other)),
         }
@@ -255,17 +291,17 @@ impl Volume {
 
     /// Deletes a snapshot without holds. Root and the user who took it may.
     pub fn delete(&self, snapshot: SnapshotId) -> Result<(), VolumeError> {
-        self.root.request(VolumeRequest::Delete(self.reference(snapshot))).map(drop)
+        self.whole()?.request(VolumeRequest::Delete(self.reference(snapshot))).map(drop)
     }
 
     /// Adds a hold, unless the snapshot has one with this tag. Root may, and the volume's owner for own snapshots.
     pub fn hold(&self, snapshot: SnapshotId, tag: &Name) -> Result<(), VolumeError> {
-        self.root.request(VolumeRequest::Hold(self.reference(snapshot), tag.clone())).map(drop)
+        self.whole()?.request(VolumeRequest::Hold(self.reference(snapshot), tag.clone())).map(drop)
     }
 
     /// Releases the hold with this tag, if there is one. The users of [`Volume::hold`] may.
     pub fn release(&self, snapshot: SnapshotId, tag: &Name) -> Result<(), VolumeError> {
-        self.root.request(VolumeRequest::Release(self.reference(snapshot), tag.clone())).map(drop)
+        self.whole()?.request(VolumeRequest::Release(self.reference(snapshot), tag.clone())).map(drop)
     }
 
     fn reference(&self, id: SnapshotId) -> SnapshotRef {
@@ -285,7 +321,7 @@ impl Volume {
                     return Some(Ok(difference));
                 }
                 let request = DiffRequest { volume: self.root.ino, from, to, cursor: cursor.take()? };
-                match self.root.request(VolumeRequest::Diff(request)) {
+                match self.whole().and_then(|root| root.request(VolumeRequest::Diff(request))) {
                     Ok(VolumeReply::Diff(DiffPage { differences, next })) => {
                         (page, cursor) = (differences.into_iter(), next);
                     }
@@ -305,7 +341,7 @@ impl Volume {
         ino: Ino,
         bytes: Range<u64>,
     ) -> Result<Vec<Range<u64>>, VolumeError> {
-        match self.root.call(&Call::ChangedRanges { from, to, ino, bytes })? {
+        match self.whole()?.call(&Call::ChangedRanges { from, to, ino, bytes })? {
             Answer::Ranges(ranges) => Ok(ranges),
             other => Err(invalid_reply(other)),
         }
@@ -313,7 +349,7 @@ impl Volume {
 
     /// The paths of all links that an inode has in a snapshot, as a [`Difference`] gives paths. Only root may ask.
     pub fn paths(&self, snapshot: SnapshotId, ino: Ino) -> Result<Vec<Bytes>, VolumeError> {
-        match self.root.call(&Call::Paths { snapshot, ino })? {
+        match self.whole()?.call(&Call::Paths { snapshot, ino })? {
             Answer::Paths(paths) => Ok(paths),
             other => Err(invalid_reply(other)),
         }

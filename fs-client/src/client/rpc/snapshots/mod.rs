@@ -6,30 +6,45 @@
 
 mod directory;
 mod numbers;
+mod search;
 
 use std::collections::HashMap;
-use std::sync::Mutex;
+use std::hash::Hash;
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use tokio::time::Instant;
 use wire::grant::GrantRequest;
 use wire::id::{Ino, SnapshotId};
-use wire::meta::volume::{SnapshotQuery, SnapshotRead};
+use wire::meta::volume::{SnapshotQuery, SnapshotRead, SnapshotRef};
 use wire::meta::{Access, Attr, FsReply, FsRequest, LeaseRequest, Name};
 use wire::status::FsError;
 use wire::version::Added;
 
-pub(crate) use directory::RAW_NAME;
+use directory::LiveDir;
+pub(crate) use directory::{MAX_PARALLEL_SNAPSHOTS, RAW_NAME};
 use numbers::Numbers;
-pub(crate) use numbers::{Origin, SnapshotDir, is_virtual};
+pub(crate) use numbers::{Origin, SnapshotDir, Style, View, is_virtual};
+pub(crate) use search::Ancestor;
 
 use super::Rpc;
 use crate::error::Error;
 use crate::locked;
 use crate::saved::{Attachments, HandoverError, Span};
 
-/// The most cached attributes. A full cache is emptied.
-const MAX_CACHED_ATTRS: usize = 1 << 15;
+/// From this cluster version on, a handover keeps the numbers of all views.
+const SAVED_VIEWS: u16 = 5;
+/// The most entries of each cache.
+const MAX_CACHED: usize = 1 << 15;
+
+/// Adds an entry to a cache. A full cache is emptied first.
+fn cache<K: Eq + Hash, V>(entries: &Mutex<HashMap<K, V>>, key: K, value: V) {
+    let mut entries = locked(entries);
+    if entries.len() >= MAX_CACHED {
+        entries.clear();
+    }
+    entries.insert(key, value);
+}
 
 /// What the client knows of snapshots. No other lock is taken under one of these.
 #[derive(Debug, Default)]
@@ -39,6 +54,9 @@ pub(crate) struct Snapshots {
     names: Mutex<HashMap<Ino, HashMap<Name, SnapshotId>>>,
     /// Attributes by virtual number. They need no lease, because they never change.
     attrs: Mutex<HashMap<Ino, Attr>>,
+    live_dirs: Mutex<HashMap<Ino, LiveDir>>,
+    /// The parents that directories have in snapshots.
+    parents: Mutex<HashMap<(SnapshotRef, Ino), Arc<Ancestor>>>,
 }
 
 impl Snapshots {
@@ -53,28 +71,28 @@ impl Snapshots {
     }
 
     /// The numbers for a successor process, whose kernel still uses them.
-    pub(crate) fn save(&self, attachments: &mut Attachments) -> Result<Span, HandoverError> {
-        let Snapshots { numbers, names: _, attrs: _ } = self;
-        attachments.encode(&*locked(numbers))
+    pub(crate) fn save(&self, version: u16, attachments: &mut Attachments) -> Result<Span, HandoverError> {
+        let Snapshots { numbers, names: _, attrs: _, live_dirs: _, parents: _ } = self;
+        attachments.encode(&locked(numbers).save(version < SAVED_VIEWS))
     }
 
     pub(crate) fn restore(&self, numbers: Span, attachments: &Attachments) -> Result<(), HandoverError> {
-        *locked(&self.numbers) = attachments.decode(numbers)?;
+        *locked(&self.numbers) = Numbers::restore(attachments.decode(numbers)?);
         Ok(())
     }
 
-    /// Rule 1 for the reply to a query about `asked`. It also caches the attributes.
-    fn renumber(&self, asked: Origin, reply: &mut FsReply) {
-        let number = |ino| self.number(Origin { ino, ..asked });
-        let adopt = |attr: &mut Attr| {
-            // The root of a snapshot has no snapshots.
-            (attr.ino, attr.is_volume) = (number(attr.ino), false.into());
-            let mut attrs = locked(&self.attrs);
-            if attrs.len() >= MAX_CACHED_ATTRS {
-                attrs.clear();
-            }
-            attrs.insert(attr.ino, attr.clone());
-        };
+    /// Gives attributes their virtual number, and caches them.
+    fn adopt(&self, view: View, attr: &mut Attr) {
+        attr.ino = self.number(Origin { view, ino: attr.ino });
+        // The root of a snapshot has no snapshots.
+        attr.is_volume = false.into();
+        cache(&self.attrs, attr.ino, attr.clone());
+    }
+
+    /// Rule 1 for the reply to a query in a view.
+    fn renumber(&self, view: View, reply: &mut FsReply) {
+        let number = |ino| self.number(Origin { view, ino });
+        let adopt = |attr: &mut Attr| self.adopt(view, attr);
         match reply {
             FsReply::Attr(attr) => adopt(attr),
             FsReply::File(file) => adopt(&mut file.attr),
@@ -148,13 +166,13 @@ impl Rpc {
             return self.call_snapshot_dir(dir, request, deadline).await;
         }
         let origin = self.snapshots.origin(ino).ok_or(FsError::Stale)?;
-        let dir = origin.view.dir();
+        let dir = origin.view.dir;
         match request {
-            FsRequest::LookupParent { .. } if origin.ino == dir.volume => {
+            FsRequest::LookupParent { .. } if origin.ino == origin.view.top => {
                 Ok(FsReply::Attr(self.snapshot_dir_attr(dir)))
             }
             FsRequest::StatFsAt { .. } => {
-                self.ask_live(FsRequest::StatFsAt { ino: dir.volume }, deadline).await
+                self.ask_live(FsRequest::StatFsAt { ino: dir.live }, deadline).await
             }
             request => {
                 self.ask_snapshot(origin, query_for(request).ok_or(FsError::NotSupported)?, deadline).await
@@ -172,10 +190,21 @@ impl Rpc {
         query: SnapshotQuery,
         deadline: Instant,
     ) -> Result<FsReply, Error> {
-        let read = SnapshotRead { snapshot: origin.view.snapshot, ino: origin.ino, query };
-        let mut reply = self.ask_live(FsRequest::InSnapshot(Added(Box::new(read))), deadline).await?;
-        self.snapshots.renumber(origin, &mut reply);
+        let mut reply = self.read_snapshot(origin.view.snapshot, origin.ino, query, deadline).await?;
+        self.snapshots.renumber(origin.view, &mut reply);
         Ok(reply)
+    }
+
+    /// Queries an inode of a snapshot, and leaves the real numbers in the reply.
+    async fn read_snapshot(
+        &self,
+        snapshot: SnapshotRef,
+        ino: Ino,
+        query: SnapshotQuery,
+        deadline: Instant,
+    ) -> Result<FsReply, Error> {
+        let read = SnapshotRead { snapshot, ino, query };
+        self.ask_live(FsRequest::InSnapshot(Added(Box::new(read))), deadline).await
     }
 
     /// Sends a query that has only real numbers, and asks for no lease.
@@ -194,7 +223,7 @@ mod tests {
     /// Rule 2.
     #[test]
     fn changes_of_a_snapshot_are_refused() {
-        let (live, frozen) = (Ino(2), SnapshotDir { volume: Ino(2), is_raw: false }.ino());
+        let (live, frozen) = (Ino(2), SnapshotDir::new(Ino(2)).ino());
         let name = || Name::new("a").unwrap();
         let link = |ino, parent| FsRequest::Link { ino, parent, name: name(), checked: Default::default() };
         let rename = |parent, new_parent| {
