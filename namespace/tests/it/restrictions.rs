@@ -313,6 +313,25 @@ fn client_without_root_cannot_swap_an_entry_after_its_check() {
 
 /// The permissions are those of the moment of the snapshot.
 #[test]
+fn snapshot_shows_a_restricted_client_no_directory_that_was_outside() {
+    let (mut world, volume) = World::with_volume();
+    let own = world.mkdir(volume, "own");
+    let other = world.mkdir(volume, "other");
+    let moved = world.mkdir(other, "moved");
+    let snapshot = world.snapshot(volume, "s");
+    world.rename((other, "moved"), (own, "moved"), RenameMode::Replace).unwrap();
+    let below = Restrictions { dir: Some(own), ..Restrictions::default() };
+    let ask = |ino, query| in_snapshot(snapshot, ino, query);
+    let listing = || SnapshotQuery::ReadDir { after: DirCookie(0), max: 9, with_attrs: false };
+    let acl = || SnapshotQuery::GetXattr(Bytes::from_static(ACL_ACCESS));
+    world.expect(below, Ok(()), [list(moved), ask(own, listing()), ask(own, SnapshotQuery::LookupParent)]);
+    world.expect(below, DENIED, [ask(moved, SnapshotQuery::GetAttr), ask(moved, listing()), ask(other, acl())]);
+    // Of a directory above its own, the client gets only the permissions.
+    world.expect(below, Ok(()), [ask(volume, acl())]);
+    world.expect(below, DENIED, [ask(volume, listing()), ask(volume, SnapshotQuery::GetXattr("user.a".into()))]);
+}
+
+#[test]
 fn restrictions_apply_in_snapshots() {
     let (mut world, volume) = World::with_volume();
     let (own, elsewhere) = (world.mkdir(volume, "own"), world.mkdir(ROOT, "elsewhere"));

@@ -282,7 +282,7 @@ fn snapshot_names_are_coherent_between_mounts() -> Result<()> {
     ensure!(rustix::fs::unlink(of_snapshot.join("dir/file")) == Err(Errno::ROFS));
     checksums.verify(&snapshots::path(&cluster.add_mount_of("/volume", "")?, "kept"))?;
     let below = cluster.add_mount_of("/volume/dir", "")?;
-    ensure!(!below.join(".snapshots").exists());
+    ensure!(snapshots::path(&below, "kept/file").exists());
     cluster.finish()
 }
 

@@ -1,5 +1,7 @@
 //! Snapshots on one mount: what they show, and what each user can do with them.
 
+mod directories;
+
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::{FileExt, MetadataExt, chown};
@@ -74,6 +76,8 @@ fn snapshots_work_on_an_exclusive_mount() -> Result<()> {
             snapshot_has_the_permissions_of_its_time,
             snapshot_grants_no_privileges,
             deleted_snapshot_is_stale_for_its_users,
+            directories::every_directory_shows_its_snapshots,
+            directories::stored_entry_hides_the_snapshots,
         ],
     )
 }
@@ -93,6 +97,10 @@ fn snapshots_work_on_a_shared_mount() -> Result<()> {
             read_only_mount_takes_and_deletes_no_snapshot,
             no_inode_crosses_the_edge_of_a_volume,
             deleted_snapshot_is_stale_for_its_users,
+            directories::every_directory_shows_its_snapshots,
+            directories::snapshot_of_a_directory_needs_the_rights_of_its_ancestors,
+            directories::stored_entry_hides_the_snapshots,
+            directories::bind_mount_of_a_subdirectory_has_snapshots,
         ],
     )
 }
@@ -169,7 +177,7 @@ fn snapshot_equals_the_tree_of_its_time(site: Site<'_>) -> Result<()> {
     site.run(ROOT, "test ! large -ef .snapshots/old/large; test large -ef .snapshots/.raw/old/large")?;
     site.run(
         ROOT,
-        "test ! -e .snapshots/old/.snapshots; test ! -e moved/.snapshots; sync .snapshots/old{,/large}",
+        "test ! -e .snapshots/old/.snapshots; test -e moved/.snapshots/old/small; sync .snapshots/old{,/large}",
     )?;
 
     let sparse = File::open(snapshots::path(&site.volume, "old/sparse"))?;
@@ -395,7 +403,7 @@ fn no_inode_crosses_the_edge_of_a_volume(site: Site<'_>) -> Result<()> {
     fs::rename(&late, outside.join("elsewhere"))?;
     ensure!(fs::read(snapshots::path(&outside.join("elsewhere"), "s/9"))? == b"text");
 
-    // Outside a volume's root the name is an ordinary one.
+    // Below a volume's root, a stored directory can have the name.
     site.run(ROOT, "mkdir -p dir/.snapshots/s; touch dir/.snapshots/s/file; getfattr -n user.brickyard.snapshots .snapshots")?;
     site.fails(ROOT, "getfattr -n user.brickyard.snapshots dir/.snapshots", "No such attribute")?;
     Ok(())
