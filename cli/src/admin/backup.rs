@@ -15,7 +15,7 @@ use std::time::Duration;
 use anyhow::{Result, anyhow};
 use clap::Args;
 use files::units;
-use fs_client::volume::Volume;
+use fs_client::volume::{Volume, VolumeError};
 use jiff::Timestamp;
 use serde_json::json;
 
@@ -144,6 +144,7 @@ fn from_snapshot(
     }
     let error = match Volume::containing(&options.dir) {
         Ok(None) => return Ok(None),
+        Ok(Some(volume)) if !volume.is_whole() => VolumeError::OutsideMount.into(),
         Ok(Some(volume)) => {
             let cluster = journal.map(backup::Journal::cluster);
             match backup::backup_snapshot(request, &MountedVolume(volume), cluster, messages) {

@@ -103,7 +103,9 @@ fn locate(directory: &Path) -> Result<(PathBuf, PathBuf)> {
         }
     }
     match top.and_then(|top| Some((top, real.strip_prefix(top).ok()?))) {
-        Some((top, below)) if !real.ancestors().any(is_snapshot_dir) => Ok((top.join(SNAPSHOTS), below.to_owned())),
+        Some((top, below)) if !real.ancestors().any(is_snapshot_dir) => {
+            Ok((top.join(SNAPSHOTS), below.to_owned()))
+        }
         _ => refuse(format!(
             "-snapshot needs a working directory in a volume, and {} is in none; root makes one with `brickyard volume \
              create`",

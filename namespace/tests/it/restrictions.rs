@@ -325,10 +325,18 @@ fn snapshot_shows_a_restricted_client_no_directory_that_was_outside() {
     let listing = || SnapshotQuery::ReadDir { after: DirCookie(0), max: 9, with_attrs: false };
     let acl = || SnapshotQuery::GetXattr(Bytes::from_static(ACL_ACCESS));
     world.expect(below, Ok(()), [list(moved), ask(own, listing()), ask(own, SnapshotQuery::LookupParent)]);
-    world.expect(below, DENIED, [ask(moved, SnapshotQuery::GetAttr), ask(moved, listing()), ask(other, acl())]);
+    world.expect(
+        below,
+        DENIED,
+        [ask(moved, SnapshotQuery::GetAttr), ask(moved, listing()), ask(other, acl())],
+    );
     // Of a directory above its own, the client gets only the permissions.
     world.expect(below, Ok(()), [ask(volume, acl())]);
-    world.expect(below, DENIED, [ask(volume, listing()), ask(volume, SnapshotQuery::GetXattr("user.a".into()))]);
+    world.expect(
+        below,
+        DENIED,
+        [ask(volume, listing()), ask(volume, SnapshotQuery::GetXattr("user.a".into()))],
+    );
 }
 
 #[test]

@@ -155,7 +155,10 @@ impl Client {
                 // The namespace has one error for a missing inode and for a missing snapshot.
                 Err(error) if error.is_gone() => {
                     let root = origin_in(volume, id, volume);
-                    return rpc.ask_snapshot(root, SnapshotQuery::GetAttr, rpc.deadline()).await.map(|_| paths);
+                    return rpc
+                        .ask_snapshot(root, SnapshotQuery::GetAttr, rpc.deadline())
+                        .await
+                        .map(|_| paths);
                 }
                 Err(error) => return Err(error),
             }

@@ -56,7 +56,9 @@ pub use remote::LayerReader;
 pub(crate) use retry::Retry;
 pub(crate) use saved::{Contact, SavedRpc};
 pub(crate) use session::{RequestTime, slept};
-pub(crate) use snapshots::{Ancestor, MAX_PARALLEL_SNAPSHOTS, Origin, RAW_NAME, SnapshotDir, Style, View, is_virtual};
+pub(crate) use snapshots::{
+    Ancestor, MAX_PARALLEL_SNAPSHOTS, Origin, RAW_NAME, SnapshotDir, Style, View, is_virtual,
+};
 pub(crate) use stack::{Stack, Validity};
 
 use crate::config::ClientConfig;

@@ -66,7 +66,13 @@ impl Visitor {
     }
 
     /// Adds the lines that the caller may see to a listing, until that is full.
-    async fn fill(self, client: &Client, listing: &mut Listing, lines: &[Line], is_plus: bool) -> Result<(), Error> {
+    async fn fill(
+        self,
+        client: &Client,
+        listing: &mut Listing,
+        lines: &[Line],
+        is_plus: bool,
+    ) -> Result<(), Error> {
         for batch in lines.chunks(MAX_PARALLEL_SNAPSHOTS) {
             let checks: Vec<_> = batch.iter().map(|line| self.may_list(client, line)).collect();
             let are_shown = try_join_all(checks).await?;
@@ -107,13 +113,29 @@ impl Adapter {
         Visitor { caller: Caller::of(request), mount_root: self.root.ino }
     }
 
-    pub(super) fn look_up_snapshot(&self, request: &Request<'_>, dir: SnapshotDir, entry: &[u8], reply: Reply) {
+    pub(super) fn look_up_snapshot(
+        &self,
+        request: &Request<'_>,
+        dir: SnapshotDir,
+        entry: &[u8],
+        reply: Reply,
+    ) {
         let entry = or_reply!(reply, name(entry));
         let visitor = self.visitor(request);
-        self.spawn(reply, |client, reply| async move { visitor.reply_lookup(&client, dir, entry, reply).await });
+        self.spawn(
+            reply,
+            |client, reply| async move { visitor.reply_lookup(&client, dir, entry, reply).await },
+        );
     }
 
-    pub(super) fn list_snapshots(&self, request: &Request<'_>, handle: u64, offset: u64, size: u32, reply: Reply) {
+    pub(super) fn list_snapshots(
+        &self,
+        request: &Request<'_>,
+        handle: u64,
+        offset: u64,
+        size: u32,
+        reply: Reply,
+    ) {
         let dir = or_bad_handle!(reply, self.dirs.get(handle));
         let visitor = self.visitor(request);
         let is_plus = matches!(request.operation, Operation::ReadDirPlus { .. });
@@ -122,7 +144,12 @@ impl Adapter {
             // One page has all snapshots of a volume.
             let listed = dir.list(&client, offset, |line| {
                 let is_snapshot = line.entry.is_some();
-                lines.push(Line { ino: line.ino, position: line.position, name: line.name.to_vec(), is_snapshot });
+                lines.push(Line {
+                    ino: line.ino,
+                    position: line.position,
+                    name: line.name.to_vec(),
+                    is_snapshot,
+                });
                 false
             });
             or_reply!(reply, listed.await);

@@ -99,7 +99,9 @@ impl Adapter {
             (O::ReadDir { handle, offset, size } | O::ReadDirPlus { handle, offset, size }, Some(_)) => {
                 self.list_snapshots(request, handle, offset, size, reply)
             }
-            (O::ReadDir { handle, offset, size }, None) => self.list_virtual(handle, offset, size, false, reply),
+            (O::ReadDir { handle, offset, size }, None) => {
+                self.list_virtual(handle, offset, size, false, reply)
+            }
             (O::ReadDirPlus { handle, offset, size }, None) => {
                 self.list_virtual(handle, offset, size, true, reply)
             }
@@ -121,7 +123,9 @@ impl Adapter {
             {
                 let hiding = self.hiding.clone();
                 let caller = Caller::of(request);
-                self.spawn(reply, |client, reply| async move { hiding.replace(&client, caller, dir, reply).await });
+                self.spawn(reply, |client, reply| async move {
+                    hiding.replace(&client, caller, dir, reply).await
+                });
             }
             (O::Rename { new_parent, .. }, _) if !is_virtual(self.ino(new_parent)) => {
                 reply.error(Errno::XDEV)
@@ -204,9 +208,8 @@ impl Adapter {
                 if !with_attrs {
                     return listing.add(number.0, line.position, kind, line.name);
                 }
-                let known = || {
-                    Some((shown(&client, client.known_inode(line.entry?.ino)?), (CACHED_FOR, CACHED_FOR)))
-                };
+                let known =
+                    || Some((shown(&client, client.known_inode(line.entry?.ino)?), (CACHED_FOR, CACHED_FOR)));
                 listing.add_with_node(line.ino.0, (number.0, line.position), (kind, line.name), known)
             });
             or_reply!(reply, listed.await);

@@ -126,7 +126,7 @@ fn invalid_reply(detail: impl std::fmt::Debug) -> VolumeError {
 /// A volume on a mount. It keeps the root directory open, so a rename does not redirect its calls.
 ///
 /// Every call can fail with any [`VolumeError`]. If the mount shows [only a part](Volume::is_whole) of the volume, the
-/// snapshots can be listed and read, and any other call fails with [`VolumeError::OutsideMount`].
+/// snapshots can be listed, read and measured, and any other call fails with [`VolumeError::OutsideMount`].
 #[derive(Debug)]
 pub struct Volume {
     /// The volume's root, or the highest directory of the volume that the mount shows.

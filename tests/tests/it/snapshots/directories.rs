@@ -22,8 +22,15 @@ pub(super) fn every_directory_shows_its_snapshots(site: Site<'_>) -> Result<()> 
     site.prints(ANN, "ls -A b/moved; ls -A b/moved/.snapshots", "file\nold\nyoung")?;
     site.prints(ANN, "ls a/new/.snapshots; ls a/link/.snapshots", "young\nyoung")?;
     site.run(ANN, "test ! -e a/.snapshots/old/moved/.snapshots; test ! -e ../.snapshots")?;
-    site.prints(ANN, "cd b/moved/.snapshots/.times; times=(@GMT-????.??.??-??.??.??); cat ${times[-1]}/file", "1")?;
-    site.run(ROOT, "for name in old young; do test b/moved/file -ef b/moved/.snapshots/.raw/$name/file; done")?;
+    site.prints(
+        ANN,
+        "cd b/moved/.snapshots/.times; times=(@GMT-????.??.??-??.??.??); cat ${times[-1]}/file",
+        "1",
+    )?;
+    site.run(
+        ROOT,
+        "for name in old young; do test b/moved/file -ef b/moved/.snapshots/.raw/$name/file; done",
+    )?;
     site.fails(ANN, "ls b/.snapshots/.raw", DENIED)?;
     // Other paths to the same directory leave its parent alone.
     site.run(
@@ -93,7 +100,10 @@ pub(super) fn stored_entry_hides_the_snapshots(site: Site<'_>) -> Result<()> {
 
 pub(super) fn bind_mount_of_a_subdirectory_has_snapshots(site: Site<'_>) -> Result<()> {
     let bound = site.cluster.workshop().dir("home")?;
-    site.run(ROOT, "mkdir -p home/dir; echo text >home/dir/file; touch other; mkdir .snapshots/s; rm home/dir/file")?;
+    site.run(
+        ROOT,
+        "mkdir -p home/dir; echo text >home/dir/file; touch other; mkdir .snapshots/s; rm home/dir/file",
+    )?;
     site.run(ROOT, &format!("mount --bind home {}", bound.display()))?;
     let there = |script: &str| format!("volume=$PWD; cd {}; {script}", bound.display());
     // The lookup through the volume's root must not move the working directory there.
@@ -118,7 +128,8 @@ fn restore(file: &Path) -> Result<()> {
 fn mount_of_a_subdirectory_shows_only_its_own_past() -> Result<()> {
     let mut cluster = HostCluster::prepare_with_bricks(Shape { bricks: 1, replicas: 1 })?;
     let volume = snapshots::new_volume(&cluster.add_mount()?, "volume")?;
-    let script = "mkdir -p ann/own bob/gift; echo text | tee ann/own/{0,1} bob/gift/file; setfacl -m u:2002:- .
+    let script =
+        "mkdir -p ann/own bob/gift; echo text | tee ann/own/{0,1} bob/gift/file; setfacl -m u:2002:- .
         mkdir .snapshots/s; rm ann/own/*; mv bob/gift ann; mkdir .snapshots/t";
     Run::bash(script).cwd(&volume).ok()?;
     ensure!(volume.join("ann/gift/.snapshots/s/file").exists());

@@ -195,7 +195,11 @@ impl Rpc {
         Ok(FsReply::Entries { entries, end: true })
     }
 
-    async fn ask_about_volumes(&self, request: VolumeRequest, deadline: Instant) -> Result<VolumeReply, Error> {
+    async fn ask_about_volumes(
+        &self,
+        request: VolumeRequest,
+        deadline: Instant,
+    ) -> Result<VolumeReply, Error> {
         match self.ask_live(FsRequest::Volume(Added(Box::new(request))), deadline).await? {
             FsReply::Volume(Added(reply)) => Ok(*reply),
             _ => Err(Error::unexpected("the namespace", "a reply about volumes")),
@@ -244,7 +248,8 @@ mod tests {
         };
         let snapshots = [(1, 59), (2, 59), (3, 86_400)].map(snapshot).to_vec();
         let expected = [("@GMT-1970.01.01-00.00.59", 2), ("@GMT-1970.01.02-00.00.00", 3)];
-        let expected = expected.map(|(name, id)| Entry { name: Name::new(name).unwrap(), id: SnapshotId(id) });
+        let expected =
+            expected.map(|(name, id)| Entry { name: Name::new(name).unwrap(), id: SnapshotId(id) });
         assert_eq!(entries_of(snapshots, Style::Times), expected);
     }
 }

@@ -102,7 +102,11 @@ pub(crate) struct View {
 impl View {
     /// A whole snapshot, through the root of its volume.
     pub(crate) fn whole(snapshot: SnapshotRef, style: Style) -> Self {
-        Self { snapshot, dir: SnapshotDir { style, ..SnapshotDir::new(snapshot.volume) }, top: snapshot.volume }
+        Self {
+            snapshot,
+            dir: SnapshotDir { style, ..SnapshotDir::new(snapshot.volume) },
+            top: snapshot.volume,
+        }
     }
 
     pub(crate) fn is_raw(self) -> bool {
@@ -354,7 +358,8 @@ mod tests {
             given.map(|ino| restored.origin(ino))
         };
         assert_eq!(restored(&wire::codec::encode(&numbers.save(false)).unwrap()), origins.map(Some));
-        let released: Released = wire::codec::decode(&wire::codec::encode(&numbers.save(true)).unwrap()).unwrap();
+        let released: Released =
+            wire::codec::decode(&wire::codec::encode(&numbers.save(true)).unwrap()).unwrap();
         assert_eq!(restored(&wire::codec::encode(&released).unwrap()), [Some(origins[0]), None]);
     }
 

@@ -82,7 +82,8 @@ impl<'a> Search<'a> {
         };
         // Every snapshot has the volume's root.
         if self.dir.live == self.volume && !with_attrs {
-            let view = View { snapshot: SnapshotRef { volume: self.volume, id }, dir: self.dir, top: self.volume };
+            let view =
+                View { snapshot: SnapshotRef { volume: self.volume, id }, dir: self.dir, top: self.volume };
             return Ok(Some(entry(self.rpc.snapshots.number(Origin { view, ino: self.volume }), None)));
         }
         Ok(self.top(id).await?.map(|attr| entry(attr.ino, with_attrs.then_some(attr))))
@@ -95,7 +96,8 @@ impl<'a> Search<'a> {
         }
         let places = self.places.get_or_try_init(|| self.live_places()).await?;
         for (depth, place) in places.iter().enumerate() {
-            let Some(mut found) = self.directory(snapshot, place.parent, SnapshotQuery::GetAttr).await? else {
+            let Some(mut found) = self.directory(snapshot, place.parent, SnapshotQuery::GetAttr).await?
+            else {
                 continue;
             };
             for below in places[..=depth].iter().rev() {
@@ -165,12 +167,18 @@ impl Rpc {
         Ok((at == view.snapshot.volume).then_some(ancestors))
     }
 
-    async fn parent_in(&self, snapshot: SnapshotRef, dir: Ino, deadline: Instant) -> Result<Arc<Ancestor>, Error> {
+    async fn parent_in(
+        &self,
+        snapshot: SnapshotRef,
+        dir: Ino,
+        deadline: Instant,
+    ) -> Result<Arc<Ancestor>, Error> {
         let known = locked(&self.snapshots.parents).get(&(snapshot, dir)).cloned();
         if let Some(parent) = known {
             return Ok(parent);
         }
-        let FsReply::Attr(attr) = self.read_snapshot(snapshot, dir, SnapshotQuery::LookupParent, deadline).await?
+        let FsReply::Attr(attr) =
+            self.read_snapshot(snapshot, dir, SnapshotQuery::LookupParent, deadline).await?
         else {
             return Err(Error::unexpected("the namespace", "attributes"));
         };
