@@ -26,6 +26,11 @@ pub fn path(volume: &Path, name: &str) -> PathBuf {
     volume.join(".snapshots").join(name)
 }
 
+/// Where root reads a snapshot with its true attributes and inode numbers.
+pub fn raw_path(volume: &Path, name: &str) -> PathBuf {
+    path(volume, ".raw").join(name)
+}
+
 /// Takes a snapshot, and returns its path. It tries again while a fault keeps the writers from pausing.
 pub fn take(volume: &Path, name: &str) -> Result<PathBuf> {
     let snapshot = path(volume, name);

@@ -22,6 +22,13 @@ pub fn health(status: &Value) -> Result<&str> {
     status["health"].as_str().with_context(|| format!("no `health` in {status}"))
 }
 
+/// Whether the space of a deleted snapshot is still to return.
+pub fn is_freeing_snapshots(status: &Value) -> Result<bool> {
+    let snapshots = &status["snapshots"];
+    let versions = number(&snapshots["returning"], "versions")?;
+    Ok(number(snapshots, "deleting")? + number(snapshots, "merges")? + versions > 0)
+}
+
 /// The epoch of each chain: it grows whenever a member leaves or comes.
 pub fn chain_epochs(status: &Value) -> Result<Vec<u64>> {
     let chains = status["chains"].as_array().with_context(|| format!("no chains in {status}"))?;

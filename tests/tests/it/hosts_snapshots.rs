@@ -2,6 +2,15 @@
 //!
 //! The writers relay a counter from host to host, so a snapshot that is not one moment shows an effect without its
 //! cause. Every snapshot must keep its checksums. `BRICKYARD_SNAPSHOT_ROUNDS` sets the length.
+//!
+//! Two more volumes have a model, and change between the kills. The test reads both through the `.snapshots` of random
+//! directories. It rolls one of them back, and compares the predicted [`space`] of the other with the model. A long run
+//! also compares the predictions with what the bricks free.
+
+mod changes;
+mod space;
+mod tree;
+mod volume;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -20,6 +29,7 @@ use brickyard_tests::{HostCluster, Run, Shape, uncached, wait};
 use rustix::io::Errno;
 
 use crate::hosts_coherence::{ensure_bytes, open, two_mounts};
+use volume::ModeledVolume;
 
 const LIMIT: Duration = Duration::from_secs(180);
 /// The longest wait until deleted snapshots are freed: their grace, and that of the merged layers.
@@ -31,6 +41,7 @@ const LONG_RUN: Duration = Duration::from_secs(200);
 const MIB: usize = 1 << 20;
 const HOSTS: usize = 3;
 const BRICKS: usize = 3;
+const REPLICAS: u32 = 2;
 /// A random snapshot is deleted when there are more.
 const MOST_SNAPSHOTS: usize = 2;
 /// The offset of the counter in a relay file. It is past the size of an inline file.
@@ -108,13 +119,18 @@ struct Story {
     /// The volume on each host's mount.
     volumes: Vec<PathBuf>,
     snapshots: BTreeMap<String, Checksums>,
+    /// It is rolled back, so its files share blocks.
+    rolled_back: ModeledVolume,
+    /// The model knows its blocks.
+    measured: ModeledVolume,
     rng: Rng,
     is_long: bool,
 }
 
 impl Story {
-    fn start(is_long: bool) -> Result<Story> {
-        let mut cluster = HostCluster::prepare_with_three_servers(Shape { bricks: BRICKS, replicas: 2 })?;
+    fn start(seed: u64, is_long: bool) -> Result<Story> {
+        let mut cluster =
+            HostCluster::prepare_with_three_servers(Shape { bricks: BRICKS, replicas: REPLICAS })?;
         cluster.allow_log("WARN");
         let mounts = (0..HOSTS).map(|_| cluster.add_mount()).collect::<Result<Vec<_>>>()?;
         let volume = snapshots::new_volume(&mounts[0], "volume")?;
@@ -128,9 +144,19 @@ impl Story {
         // A kill of this mount must not lose what the writers need.
         snapshots::take(&volume, "empty")?;
         let volumes = mounts.iter().map(|mount| mount.join("volume")).collect();
-        let rng = Rng::new(seed::of_this_run()?);
-        let mut story =
-            Story { writers: Vec::new(), cluster, volumes, snapshots: BTreeMap::new(), rng, is_long };
+        let mut rng = Rng::new(seed);
+        let rolled_back = ModeledVolume::create(&mounts, "rolled-back", 1, Rng::new(rng.bits()))?;
+        let measured = ModeledVolume::create(&mounts, "measured", space::EXACT_UNIT, Rng::new(rng.bits()))?;
+        let mut story = Story {
+            writers: Vec::new(),
+            cluster,
+            volumes,
+            snapshots: BTreeMap::new(),
+            rolled_back,
+            measured,
+            rng,
+            is_long,
+        };
         story.writers = (0..HOSTS).map(|host| story.start_writer(host)).collect::<Result<_>>()?;
         Ok(story)
     }
@@ -204,6 +230,15 @@ impl Story {
         self.verify(&self.volumes[(host + 2) % HOSTS])
     }
 
+    fn round_of_models(&mut self) -> Result<()> {
+        self.rolled_back.round_with_rollbacks()?;
+        self.measured.round_without_rollbacks()?;
+        while !space::has_data_to_free(&self.measured) {
+            self.measured.round_without_rollbacks()?;
+        }
+        space::verify_prediction(&mut self.measured)
+    }
+
     fn verify(&self, volume: &Path) -> Result<()> {
         self.snapshots
             .iter()
@@ -222,25 +257,34 @@ impl Story {
     }
 }
 
-/// Only the longer runs of the soak tier have merges.
+/// Only the longer runs of the soak tier have merges, and wait until space is freed.
 #[test]
 fn snapshots_keep_their_checksums_under_faults() -> Result<()> {
+    let seed = seed::of_this_run()?;
+    run_story(seed).with_context(|| format!("BRICKYARD_SEED={seed}"))
+}
+
+fn run_story(seed: u64) -> Result<()> {
     let rounds = setting("BRICKYARD_SNAPSHOT_ROUNDS", FEW_ROUNDS)?;
     let is_long = rounds > FEW_ROUNDS;
-    let (mut story, begun) = (Story::start(is_long)?, Instant::now());
+    let mut story = Story::start(seed, is_long)?;
+    let begun = Instant::now();
     for round in (0..).take_while(|round| *round < rounds || is_long && begun.elapsed() < LONG_RUN) {
-        story.round(round).with_context(|| format!("round {round}"))?;
+        story
+            .round(round)
+            .and_then(|()| story.round_of_models())
+            .with_context(|| format!("round {round}"))?;
     }
     story.replace_brick()?;
     story.let_them_write()?;
     story.writers.clear();
     if is_long {
-        wait::until_true("the deleted snapshots are pruned and merged", GRACES, || {
-            std::thread::sleep(Duration::from_secs(2));
-            let status = story.cluster.status()?;
-            Ok(status["snapshots"]["deleting"] == 0 && status["snapshots"]["merges"] == 0)
-        })?;
+        space::verify_deletion(&story.cluster, &mut story.measured)?;
+        space::verify_deletion_with_clones(&story.cluster, &mut story.rolled_back)?;
     }
+    space::verify_prediction(&mut story.measured)?;
+    story.measured.verify()?;
+    story.rolled_back.verify()?;
     // A new mount has nothing cached. The chains that both bricks were in have only their new replicas then.
     let volume = story.cluster.add_mount()?.join("volume");
     story.cluster.bricks[1].kill9()?;
