@@ -12,6 +12,7 @@
 //! | [`command`], [`process_tree`], [`stage`] | start a command under the guard, and kill all of it when the lock may be lost |
 //! | [`Children`] | starts, reaps and stops the supervisors of an agent |
 //! | [`fork`] | starts a process as a copy of this one |
+//! | [`label`] | shows to the mounts which job or VM a supervisor runs |
 //! | [`presence`] | shows to any user which processes are alive |
 //! | [`run()`], [`hook`] | run a command, or an administrator's shell line, with a time limit |
 //! | [`stream`] | byte streams between hosts, through files |
@@ -35,6 +36,7 @@ pub mod fork;
 pub mod held;
 pub mod hook;
 pub mod inherited;
+pub mod label;
 pub mod presence;
 pub mod process_tree;
 mod run;

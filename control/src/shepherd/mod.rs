@@ -110,6 +110,7 @@ fn supervise(dir: &Path, lock: File) -> Result<()> {
         return Ok(());
     }
     let (work, script) = read_work(dir)?;
+    ha::label::set_job(work.key.job.0, work.key.task.0);
     let signals = SigSet::from_iter([Signal::SIGCHLD, Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP]);
     signals.thread_block().at("block signals for", dir)?;
     let signals = SignalFd::with_flags(&signals, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)

@@ -39,6 +39,7 @@ mod unprivileged;
 mod usage;
 mod version_attribute;
 pub mod volume;
+mod workload;
 mod writers;
 
 use std::os::unix::ffi::OsStrExt;

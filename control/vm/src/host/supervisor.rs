@@ -74,6 +74,7 @@ pub fn run(config: &Config, stop: &Stop) -> Result<()> {
     watch.add(&layout.vm_assignments(&config.host), (), Interest::Everything);
     let read = || sealed::read_json::<Assignment>(ASSIGNMENT, &files.assignment(&config.host));
     let Some(first) = read()? else { return Ok(()) };
+    ha::label::set_vm(&first.vm);
     let tree = Arc::new(ProcessTree::new()?);
     let timeout = first.spec.ha.then_some(first.lock_timeout);
     let terms = Terms { timeout, ..Terms::without_heartbeat(tree.supervisor_reach()) };

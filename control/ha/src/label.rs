@@ -1,0 +1,28 @@
+//! The label by which a mount knows the job or VM of a process's descendants (`fs-client/src/mount/workload.rs`).
+//!
+//! The label is the name of an empty memory file, which becomes the standard input. It ends with its process, and needs
+//! neither cgroups nor a request to a mount.
+
+use rustix::fs::{MemfdFlags, SealFlags};
+
+/// Labels this process as the shepherd of a task.
+pub fn set_job(number: u64, task: u64) {
+    set(&format!("brickyard job {number} {task}"));
+}
+
+/// Labels this process as the supervisor of a VM.
+pub fn set_vm(name: &str) {
+    set(&format!("brickyard vm {name}"));
+}
+
+fn set(label: &str) {
+    let replace_stdin = || -> std::io::Result<()> {
+        let file = rustix::fs::memfd_create(label, MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
+        // A child that inherits the file finds it as empty as `/dev/null`.
+        rustix::fs::fcntl_add_seals(&file, SealFlags::GROW | SealFlags::SEAL)?;
+        Ok(nix::unistd::dup2_stdin(&file)?)
+    };
+    if let Err(error) = replace_stdin() {
+        tracing::warn!(%error, label, "the mounts count this I/O only for its user");
+    }
+}

@@ -1,0 +1,159 @@
+//! The job or VM to which a thread belongs.
+//!
+//! A thread belongs to the workload of its nearest ancestor that has one. A job's shepherd and a VM's supervisor name theirs
+//! in a label: their standard input is an empty memory file called `brickyard job NUMBER TASK` or `brickyard vm NAME`. A
+//! session of ssh has the workload of the job's cgroup that its `sshd` has joined.
+//!
+//! 1. Only an ancestor of root or of the mount's user counts (`only_a_trusted_ancestor_names_a_workload`).
+//! 2. No read can wait for this mount. `status` takes no lock of a process. A descriptor is read only from a process of
+//!    Brickyard that has children, and such a process is never in `execve`. Another thread reads the cgroup.
+
+use std::sync::LazyLock;
+use std::sync::mpsc::{self, SyncSender};
+use std::time::Duration;
+
+use super::process;
+
+/// Ends a walk that reused process numbers have turned into a loop.
+const ANCESTORS_MAX: usize = 256;
+/// How long a request waits for the cgroup of a process.
+const CGROUP_WITHIN: Duration = Duration::from_millis(200);
+/// How many requests can wait for a cgroup.
+const CGROUP_READS_MAX: usize = 16;
+
+/// What the scheduler runs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Workload {
+    /// A task of a job. A job that is no array has the task 1.
+    Job { number: u64, task: u64 },
+    /// A VM, by its name.
+    Vm(String),
+}
+
+/// The workload of a thread. `None` if it has none, or has ended.
+///
+/// This reads one file of `/proc` for each ancestor, so the caller caches the result.
+pub(super) fn of(thread: u32) -> Option<Workload> {
+    let own_uid = rustix::process::geteuid().as_raw();
+    let ancestors = std::iter::successors(Status::of(thread), |child| Status::of(child.parent)).skip(1);
+    ancestors.take(ANCESTORS_MAX).find_map(|ancestor| ancestor.workload(own_uid))
+}
+
+/// The lines of `/proc/PID/status` that the rule needs.
+struct Status {
+    pid: u32,
+    parent: u32,
+    /// The real uid, which a set-uid program inherits from its caller.
+    uid: u32,
+    name: String,
+}
+
+impl Status {
+    fn of(pid: u32) -> Option<Status> {
+        let text = process::read(pid, "status")?;
+        let word =
+            |key: &str| text.lines().find_map(|line| line.strip_prefix(key))?.split_whitespace().next();
+        Some(Status {
+            pid,
+            parent: word("PPid:")?.parse().ok()?,
+            uid: word("Uid:")?.parse().ok()?,
+            name: word("Name:").unwrap_or_default().to_owned(),
+        })
+    }
+
+    fn workload(&self, own_uid: u32) -> Option<Workload> {
+        if self.uid != 0 && self.uid != own_uid {
+            None
+        } else if self.name.starts_with("brickyard") {
+            of_label(std::fs::read_link(format!("/proc/{}/fd/0", self.pid)).ok()?.to_str()?)
+        } else if self.name.starts_with("sshd") {
+            of_cgroups(&read_cgroups(self.pid)?)
+        } else {
+            None
+        }
+    }
+}
+
+fn job(number: &str, task: &str) -> Option<Workload> {
+    Some(Workload::Job { number: number.parse().ok()?, task: task.parse().ok()? })
+}
+
+fn of_label(link: &str) -> Option<Workload> {
+    let words: Vec<&str> = link.strip_prefix("/memfd:brickyard ")?.split(' ').collect();
+    match words[..] {
+        ["job", number, task, "(deleted)"] => job(number, task),
+        ["vm", name, "(deleted)"] => Some(Workload::Vm(name.to_owned())),
+        _ => None,
+    }
+}
+
+/// A job's cgroup is called `brickyard.CLUSTER.HOST.NUMBER.TASK.RUN`, in either version of cgroups.
+fn of_cgroups(text: &str) -> Option<Workload> {
+    text.split(['/', '\n']).filter(|name| name.starts_with("brickyard.")).find_map(|name| {
+        let mut parts = name.rsplit('.').skip(1);
+        let task = parts.next()?;
+        job(parts.next()?, task)
+    })
+}
+
+/// The cgroups of a process. The kernel's lock for them can wait for a process that waits for this mount.
+fn read_cgroups(pid: u32) -> Option<String> {
+    struct Read {
+        pid: u32,
+        reply: SyncSender<Option<String>>,
+    }
+    static READER: LazyLock<SyncSender<Read>> = LazyLock::new(|| {
+        let (sender, reads) = mpsc::sync_channel::<Read>(CGROUP_READS_MAX);
+        let serve = move || {
+            for read in reads {
+                let _caller_has_timed_out = read.reply.send(process::read(read.pid, "cgroup"));
+            }
+        };
+        if let Err(error) = std::thread::Builder::new().name("cgroups".into()).spawn(serve) {
+            tracing::warn!(%error, "the I/O of ssh sessions does not count for their jobs");
+        }
+        sender
+    });
+    let (reply, replies) = mpsc::sync_channel(1);
+    READER.try_send(Read { pid, reply }).ok()?;
+    replies.recv_timeout(CGROUP_WITHIN).ok()?
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::process::Command;
+
+    use rustix::fs::{MemfdFlags, memfd_create};
+
+    use super::*;
+
+    const JOB: Option<Workload> = Some(Workload::Job { number: 12, task: 3 });
+
+    #[test]
+    fn only_a_trusted_ancestor_names_a_workload() {
+        let label = memfd_create("brickyard job 12 3", MemfdFlags::CLOEXEC).unwrap();
+        let mut child = Command::new("sleep").arg("60").stdin(label).spawn().unwrap();
+        let seen_as = |uid, name: &str| {
+            Status { pid: child.id(), parent: 1, uid, name: name.to_owned() }.workload(1000)
+        };
+        let found =
+            [seen_as(0, "brickyard"), seen_as(1000, "brickyard"), seen_as(7, "brickyard"), seen_as(0, "sh")];
+        let own = of(child.id());
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert_eq!(found, [JOB, JOB, None, None]);
+        assert_eq!(own, of(std::process::id()), "a process's own label does not count");
+    }
+
+    #[test]
+    fn labels_and_cgroups_name_workloads() {
+        assert_eq!(of_label("/memfd:brickyard vm web-1 (deleted)"), Some(Workload::Vm("web-1".into())));
+        for link in ["/dev/null", "/memfd:brickyard job 12 (deleted)", "/memfd:brickyard job x 1 (deleted)"] {
+            assert_eq!(of_label(link), None);
+        }
+        assert_eq!(of_cgroups("0::/jobs.service/brickyard.ab.n1.example.org.12.3.2/job\n"), JOB);
+        assert_eq!(of_cgroups("5:cpu:/\n4:freezer:/brickyard.ab.n1.12.3.1\n0::/\n"), JOB);
+        assert_eq!(of_cgroups("0::/brickyard.slice/ssh.service\n"), None);
+    }
+}
