@@ -98,6 +98,8 @@ pub const SMALL_FILE_RULE: u16 = 5;
 /// From this cluster version on, a mount can measure the [space of snapshots](crate::meta::volume::Descent), and a
 /// snapshot inherits no data of a file that it lacks.
 pub const SNAPSHOT_SPACE: u16 = 5;
+/// From this cluster version on, mounts and bricks report their [load](crate::meta::load).
+pub const LOAD: u16 = 5;
 
 /// The release that speaks this version as its newest.
 pub fn release_of(version: u16) -> Option<&'static str> {

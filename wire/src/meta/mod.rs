@@ -15,6 +15,7 @@ mod file_lease;
 mod flags;
 mod fs;
 mod listing;
+pub mod load;
 mod lock;
 mod moves;
 mod name;

@@ -72,6 +72,8 @@ pub struct BrickReport {
     pub late_scrub_s: Since<5, u64>,
     /// The share of its filesystem that the byte counts assume.
     pub share: Since<5, DiskShare>,
+    /// How busy its disk is.
+    pub activity: Since<5, crate::meta::load::DiskActivity>,
 }
 
 /// How a brick's process has divided a filesystem among its own bricks. Only the namespace knows the bricks of other

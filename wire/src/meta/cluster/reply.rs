@@ -143,4 +143,6 @@ pub enum ClusterReply {
     TreeScanned(Added<4, Box<ScanPage>>),
     /// The reply to a request about pools and classes.
     Pools(Added<4, super::PoolReply>),
+    /// The load of the cluster.
+    Load(Added<5, Box<crate::meta::load::ClusterLoad>>),
 }

@@ -306,6 +306,8 @@ pub enum ClusterRequest {
     /// Asks for the turn to become a namespace server, which one joining host has at a time. -> `Done`, or
     /// `ServerRejected(TimedOut)` while another host has it
     TakeTurn(Added<5, ()>),
+    /// Reports the load of a mount, or reads that of the cluster. -> `Done` or `Load`
+    Load(Added<5, crate::meta::load::LoadRequest>),
 }
 
 #[cfg(test)]
