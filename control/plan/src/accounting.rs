@@ -9,6 +9,7 @@ pub use entry::{Details, Entry};
 
 use crate::allocation::Allocation;
 use crate::config::settings::Settings;
+use crate::fs_usage::FsUsage;
 use crate::ids::TaskId;
 use crate::ranges::Ranges;
 use crate::record::{Exit, Job, NewJob, Run, Verdict};
@@ -31,20 +32,43 @@ pub const FROM_ZERO: &str = "-t 0";
 const ENDED_BY: &str = "-ended_by ";
 /// Stands in the place of that limit for a run that has made room for another job.
 const PREEMPTION: &str = "preemption";
+/// In the category, comes after that limit and before the counters of the mounts.
+const FS_USAGE: &str = "-fs_usage ";
 /// The unit of the fields `mem` and `io`.
 pub const GIB: f64 = (1u64 << 30) as f64;
 
-/// Splits the category of a line into the job's requests and the limit that has ended the run.
-pub fn split_category(category: &str) -> (&str, Option<&str>) {
-    let Some(rest) = category.strip_prefix(ENDED_BY) else { return (category, None) };
-    rest.split_once(' ').map_or(("NONE", Some(rest)), |(limit, requests)| (requests, Some(limit)))
+/// The parts of a line's category.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Category<'a> {
+    /// The limit that has ended the run.
+    pub ended_by: Option<&'a str>,
+    /// What the mounts have counted.
+    pub fs: Option<FsUsage>,
+    /// The job's requests, as options of `qsub`, or `NONE`.
+    pub requests: &'a str,
 }
 
-/// The job's requests, as options of `qsub`.
+impl<'a> Category<'a> {
+    /// Splits the field.
+    pub fn parse(mut field: &'a str) -> Category<'a> {
+        let mut take = |option: &str| -> Option<&'a str> {
+            let rest = field.strip_prefix(option)?;
+            let (value, rest) = rest.split_once(' ').unwrap_or((rest, "NONE"));
+            field = rest;
+            Some(value)
+        };
+        let ended_by = take(ENDED_BY);
+        let fs = take(FS_USAGE).and_then(FsUsage::from_word);
+        Category { ended_by, fs, requests: field }
+    }
+}
+
+/// The text of a [`Category`].
 fn category(settings: &Settings, new: &NewJob, exit: &Exit) -> String {
     let request = &new.request;
     let options = [
         exit.limit().or(exit.is_preempted().then_some(PREEMPTION)).map(|cause| format!("{ENDED_BY}{cause}")),
+        exit.usage.fs.as_deref().map(|fs| format!("{FS_USAGE}{}", fs.to_word())),
         (!request.queues.is_empty()).then(|| format!("-q {}", request.queues.join(","))),
         (!request.hard.is_empty()).then(|| format!("-l {}", settings.show_requests(&request.hard))),
         request.parallel.as_ref().map(|pe| format!("-pe {} {}", pe.name, pe.range())),
@@ -105,6 +129,7 @@ fn fields(
     let asked = new.request.queues.first().filter(|_| first.is_none());
     let or_none = |name: &Option<String>| clean(name.as_deref().unwrap_or("NONE"));
     let usage = &exit.usage;
+    let wait_s = usage.fs.as_deref().map_or(0.0, FsUsage::wait_s);
     let task = if new.array.is_some() { task.0 } else { 0 };
     let mut out = [
         clean(asked.map_or(settings.queue_name(allocation.queue()), String::as_str)),
@@ -147,8 +172,8 @@ fn fields(
         format!("{:.6}", usage.memory_gib_s),
         format!("{:.6}", usage.io_bytes as f64 / GIB),
         clean(&category(settings, new, exit)),
-        format!("0.000000{}", "0".repeat(earlier_runs % DISTINCT_RUNS)), // iow
-        "NONE".into(),                                                   // pe_taskid
+        format!("{wait_s:.6}{}", "0".repeat(earlier_runs % DISTINCT_RUNS)), // iow
+        "NONE".into(),                                                      // pe_taskid
         format!("{:.6}", usage.peak_bytes as f64),
         "0".into(), // ar_number
         "0".into(), // ar_submission_time
@@ -213,15 +238,21 @@ mod tests {
             "all.q:node1:lab:lab:job.sh:2054:sge:0:1795334857:1795334867:1795334867:0:0:0:0.001970:0.010242:4680.000000:0:0:0:0:509:2:0:\
              1128.000000:16:0:0:0:14:5:NONE:defaultdepartment:NONE:1:0:0.012212:0.000000:0.000000:NONE:0.000000:NONE:0.000000:0:0\n"
         );
-        let usage = Usage { memory_gib_s: 1.5, io_bytes: 1 << 29, ..Usage::default() };
+        let on_host = FsUsage { flushes: 2, wait_us: 1_250_000, ..FsUsage::default() };
+        let mut usage = Usage { memory_gib_s: 1.5, io_bytes: 1 << 29, ..Usage::default() };
+        for fs in [Some(on_host), None, Some(on_host)] {
+            usage.add(&Usage { fs: fs.map(Box::new), ..Usage::default() });
+        }
         let killed =
             Exit { reason: format!("on n2: {}", Exit::exceeded("h_rt", "2 s")), usage, ..exit.clone() };
         let killed = line(&bench.settings, &new, (TaskId(1), run), &killed, &Verdict::Done).unwrap();
         let fields: Vec<&str> = killed.split(':').collect();
-        assert_eq!(
-            (&fields[37..39], split_category(fields[39])),
-            (&["1.500000", "0.500000"][..], ("NONE", Some("h_rt")))
-        );
+        let category = "-ended_by h_rt -fs_usage 0,0,0,0,0,0,0,4,2500000";
+        assert_eq!(fields[37..41], ["1.500000", "0.500000", category, "2.500000"]);
+        let fs = Some(FsUsage { flushes: 4, wait_us: 2_500_000, ..FsUsage::default() });
+        assert_eq!(Category::parse(category), Category { ended_by: Some("h_rt"), fs, requests: "NONE" });
+        assert_eq!(Entry::parse(&killed).unwrap().fs, fs);
+        assert_eq!(Category::parse("-q a"), Category { ended_by: None, fs: None, requests: "-q a" });
         new.name = "a:b\nc".into();
         let hostile = line(&bench.settings, &new, (TaskId(1), run), &exit, &Verdict::Done).unwrap();
         assert_eq!(hostile.trim_end().split(':').count(), FIELDS);

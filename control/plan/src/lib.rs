@@ -23,6 +23,7 @@ pub mod elastic;
 mod ending;
 mod entitlement;
 mod format_4;
+pub mod fs_usage;
 pub mod hardware;
 pub mod ids;
 mod lane;

@@ -64,7 +64,8 @@ impl Status {
     fn workload(&self, own_uid: u32) -> Option<Workload> {
         if self.uid != 0 && self.uid != own_uid {
             None
-        } else if self.name.starts_with("brickyard") {
+        } else if self.name.starts_with("brickyard") || self.name == "exe" {
+            // A shepherd is started through `/proc/self/exe`.
             of_label(std::fs::read_link(format!("/proc/{}/fd/0", self.pid)).ok()?.to_str()?)
         } else if self.name.starts_with("sshd") {
             of_cgroups(&read_cgroups(self.pid)?)
@@ -138,7 +139,7 @@ mod tests {
             Status { pid: child.id(), parent: 1, uid, name: name.to_owned() }.workload(1000)
         };
         let found =
-            [seen_as(0, "brickyard"), seen_as(1000, "brickyard"), seen_as(7, "brickyard"), seen_as(0, "sh")];
+            [seen_as(0, "brickyard"), seen_as(1000, "exe"), seen_as(7, "brickyard"), seen_as(0, "sh")];
         let own = of(child.id());
         child.kill().unwrap();
         child.wait().unwrap();

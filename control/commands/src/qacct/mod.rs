@@ -12,7 +12,7 @@ use files::clock::now_ms;
 use files::layout::Layout;
 use files::{names, pattern, users};
 use nix::unistd::{Gid, Group};
-use plan::accounting::split_category;
+use plan::accounting::Category;
 use plan::config::settings::InForce;
 use plan::ids::plain_number;
 use plan::{JobId, TaskRange};
@@ -265,7 +265,7 @@ fn show(out: &mut impl Write, line: &Line<'_>, as_grid_engine: bool) -> Result<(
     };
     let signal = signal_text(line.field(13)).filter(|_| as_grid_engine);
     let exit_status = signal.map_or(plain(13), |signal| format!("{:<20} ({signal})", line.field(13)));
-    let (category, limit) = split_category(line.field(40));
+    let category = Category::parse(line.field(40));
     let fields: [(&str, String); 44] = [
         ("qname", plain(1)),
         ("hostname", plain(2)),
@@ -310,9 +310,12 @@ fn show(out: &mut impl Write, line: &Line<'_>, as_grid_engine: bool) -> Result<(
         ("maxvmem", if line.number(43) > 0.0 { kib(line.number(43) / 1024.0) } else { "0.000B".into() }),
         ("arid", if line.field(44) == "0" { "undefined".into() } else { plain(44) }),
         ("ar_sub_time", if line.field(45) == "0" { "undefined".into() } else { line.time(45) }),
-        ("category", category.to_owned()),
+        ("category", category.requests.to_owned()),
     ];
-    for (key, value) in fields.into_iter().chain(limit.map(|limit| ("ended_by", limit.to_owned()))) {
+    let ended_by = category.ended_by.map(|limit| ("ended_by", limit.to_owned()));
+    // Univa's Grid Engine has this key, and the free one lacks it.
+    let ioops = category.fs.filter(|_| !as_grid_engine).map(|fs| ("ioops", fs.operations().to_string()));
+    for (key, value) in fields.into_iter().chain(ended_by).chain(ioops) {
         writeln!(out, "{key:<12} {value:<20}")?;
     }
     Ok(())

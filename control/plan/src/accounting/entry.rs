@@ -7,11 +7,12 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{FIELDS, FROM_ZERO, PREEMPTION, split_category};
+use super::{Category, FIELDS, FROM_ZERO, PREEMPTION};
 use crate::allocation::Share;
 use crate::config::qos::NORMAL;
 use crate::config::resources::LIMIT_MEMORY;
 use crate::config::settings::Settings;
+use crate::fs_usage::{Finding, FsUsage};
 use crate::ids::{JobId, TaskId, TaskRange};
 use crate::ranges::Ranges;
 use crate::record::{Exit, NewJob, Run, TaskEnd, Verdict, failed};
@@ -220,6 +221,8 @@ pub struct Entry {
     pub maxrss_kib: u64,
     /// The peak memory of all processes together.
     pub peak_bytes: u64,
+    /// What the mounts have counted.
+    pub fs: Option<FsUsage>,
     /// Set for a Slurm job.
     pub slurm: Option<Details>,
 }
@@ -236,6 +239,12 @@ fn verdict_of(code: u32, exit_status: i32) -> Verdict {
 }
 
 impl Entry {
+    /// The habits of I/O that have slowed the run. See [`FsUsage::findings`].
+    pub fn findings(&self) -> Vec<Finding> {
+        let wall_s = self.started_s.map_or(0, |started_s| self.ended_s.abs_diff(started_s));
+        self.fs.map(|fs| fs.findings(wall_s, self.slots)).unwrap_or_default()
+    }
+
     /// See [`NewJob::raw_id`].
     pub fn raw_id(&self, task: Option<TaskId>) -> u64 {
         let own = task.and_then(|task| self.slurm.as_ref()?.task_numbers?.of(task));
@@ -257,7 +266,7 @@ impl Entry {
         let field = |number: usize| fields[number - 1];
         let amount = |number: usize| field(number).parse::<f64>().unwrap_or(0.0);
         let (code, exit_status): (u32, i32) = (field(12).parse().ok()?, field(13).parse().ok()?);
-        let cause = split_category(field(40)).1;
+        let Category { ended_by: cause, fs, .. } = Category::parse(field(40));
         let is_preempted = cause == Some(PREEMPTION);
         let end = TaskEnd {
             exit_status,
@@ -291,6 +300,7 @@ impl Entry {
             system_s: amount(16),
             maxrss_kib: amount(17) as u64,
             peak_bytes: amount(43) as u64,
+            fs,
             slurm: None,
         };
         if let Some(mut details) = fields.get(FIELDS).and_then(|field| Details::parse(field)) {

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::fs_usage::FsUsage;
 use crate::request::is_default;
 
 /// What the kernel counted for a run. Names and units are those of the accounting file.
@@ -34,6 +35,9 @@ pub struct Usage {
     /// The bytes that its processes have read and written, on files, pipes and sockets.
     #[serde(default, skip_serializing_if = "is_default")]
     pub io_bytes: u64,
+    /// What the mounts have counted, if they have counted anything. Release 0.3.0 ignores this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fs: Option<Box<FsUsage>>,
 }
 
 impl Usage {
@@ -51,6 +55,10 @@ impl Usage {
         self.peak_bytes += other.peak_bytes;
         self.memory_gib_s += other.memory_gib_s;
         self.io_bytes += other.io_bytes;
+        if let Some(other) = other.fs.as_deref() {
+            let own = self.fs.get_or_insert_default();
+            **own = own.merge(*other, u64::saturating_add);
+        }
     }
 }
 
