@@ -10,6 +10,7 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use dashboard::alerts::Alerts;
 use dashboard::observation::Observer;
+use dashboard::remedy::Installation;
 use dashboard::web::{self, Passwords};
 use rustix::process::Signal;
 
@@ -78,9 +79,16 @@ pub fn run(options: Options) -> Result<ExitCode> {
             file.display()
         );
     }
+    let absolute = |path: &Path| std::path::absolute(path).context("cannot find the working directory");
+    let installation = Installation {
+        mount: absolute(&options.root)?.parent().unwrap_or(Path::new("/")).to_owned(),
+        data: options.storage.data.as_deref().map(absolute).transpose()?,
+        alerts: options.alerts.as_deref().map(absolute).transpose()?,
+        is_single_host: options.inherit,
+    };
     let observer =
         Arc::new(Observer::start(&options.root, options.storage.reader()?).context("cannot start threads")?);
-    let alerts = Alerts::start(observer.clone(), options.alerts.as_deref())?;
+    let alerts = Alerts::start(observer.clone(), installation)?;
     lifecycle::run(async {
         let mut stop = StopSignals::new()?;
         listener.set_nonblocking(true)?;

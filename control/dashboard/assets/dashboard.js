@@ -5,6 +5,7 @@
 /** @typedef {{times: number[], series: Record<string, Series>, problem: string | null}} MetricHistory */
 
 const REFRESH_MS = 5000;
+const FIRST_PAGE_REFRESH_MS = 1000;
 const TIMEOUT_MS = 15000;
 const CHART_HEIGHT = 125;
 const COLOURS = ["#2a78c5", "#e0812c", "#3d9c5f"];
@@ -12,6 +13,9 @@ const BINARY_STEPS = Array.from({ length: 60 }, (_, power) => 2 ** power);
 
 /** @type {Map<Element, uPlot>} */
 const plots = new Map();
+/** The HTML in which the server has sent each block of the page. @type {WeakMap<Element, string>} */
+const sentAs = new WeakMap();
+const main = /** @type {HTMLElement} */ (document.querySelector("main"));
 const rangeChoice = /** @type {HTMLSelectElement} */ (document.getElementById("range"));
 
 /** @param {string} units @returns {boolean} */
@@ -133,20 +137,27 @@ async function updateCharts() {
   await Promise.all(Array.from(sources, update));
 }
 
-/** Replaces the page's content, and moves the existing charts into it. @returns {Promise<void>} */
+/** Replaces the blocks that have changed. The others keep their charts and their selected text. @returns {Promise<void>} */
 async function updatePage() {
   const fresh = new DOMParser().parseFromString(await (await get(location.pathname + location.search)).text(), "text/html");
-  const key = (/** @type {HTMLElement} */ figure) => `${figure.dataset.source} ${figure.dataset.series}`;
-  const main = fresh.querySelector("main");
-  if (!main) throw new Error("the answer is not a page");
-  // A reader who is selecting text keeps it.
-  if (getSelection()?.isCollapsed === false) return;
-  const old = new Map(figuresIn(document).map((figure) => [key(figure), figure]));
+  if (!fresh.querySelector("main")) throw new Error("the answer is not a page");
+  // A table changes with nearly every update, and a reader who is selecting text in it keeps that text.
+  const selection = getSelection();
+  if (selection?.isCollapsed === false && Array.from(main.querySelectorAll(":scope > table")).some((table) => selection.containsNode(table, true))) return;
+  const old = Array.from(main.children);
+  const blocks = Array.from(fresh.querySelectorAll("main > *"), (block) => {
+    const at = old.findIndex((one) => sentAs.get(one) === block.outerHTML);
+    sentAs.set(block, block.outerHTML);
+    return at < 0 ? block : old.splice(at, 1)[0];
+  });
   const scrolled = scrollY;
-  document.querySelector("main")?.replaceWith(main);
-  document.querySelector("nav")?.replaceWith(...fresh.querySelectorAll("nav"));
-  figuresIn(main).forEach((figure) => figure.replaceWith(old.get(key(figure)) ?? figure));
-  scrollTo({ top: scrolled });
+  old.forEach((block) => block.remove());
+  blocks.forEach((block, at) => {
+    if (main.children.item(at) !== block) main.insertBefore(block, main.children.item(at));
+  });
+  if (scrollY !== scrolled) scrollTo({ top: scrolled });
+  const navigation = fresh.querySelector("nav");
+  if (navigation && !navigation.isEqualNode(document.querySelector("nav"))) document.querySelector("nav")?.replaceWith(navigation);
   rangeChoice.parentElement?.toggleAttribute("hidden", figuresIn(main).length === 0);
   Array.from(plots.keys()).filter((area) => !area.isConnected).forEach(removePlot);
 }
@@ -159,12 +170,11 @@ async function attempt(work) {
   banner.title = failure;
 }
 
-/** @returns {Promise<never>} */
-async function keepCurrent() {
-  await attempt(updateCharts);
+/** @param {() => Promise<void>} update @param {number} pauseMs @returns {Promise<never>} */
+async function repeat(update, pauseMs) {
   for (;;) {
-    await new Promise((resolve) => setTimeout(resolve, REFRESH_MS));
-    if (!document.hidden) await attempt(() => updatePage().then(updateCharts));
+    await new Promise((resolve) => setTimeout(resolve, pauseMs));
+    if (!document.hidden) await attempt(update);
   }
 }
 
@@ -175,4 +185,6 @@ rangeChoice.addEventListener("change", () => {
   void attempt(updateCharts);
 });
 addEventListener("resize", () => plots.forEach((plot, area) => plot.setSize({ width: area.clientWidth, height: CHART_HEIGHT })));
-void keepCurrent();
+Array.from(main.children).forEach((block) => sentAs.set(block, block.outerHTML));
+void repeat(updatePage, location.pathname === "/" ? FIRST_PAGE_REFRESH_MS : REFRESH_MS);
+void attempt(updateCharts).then(() => repeat(updateCharts, REFRESH_MS));

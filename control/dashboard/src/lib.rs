@@ -20,6 +20,7 @@ pub mod http;
 pub mod nagios;
 pub mod observation;
 pub mod probe;
+pub mod remedy;
 pub mod rules;
 pub mod storage;
 pub mod web;

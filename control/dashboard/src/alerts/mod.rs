@@ -8,7 +8,6 @@ mod events;
 mod message;
 pub mod silences;
 
-use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -16,6 +15,7 @@ use monitor::now_s;
 
 use crate::lock;
 use crate::observation::Observer;
+use crate::remedy::Installation;
 use crate::rules::Rules;
 use delivery::Outbox;
 use directory::{Delivery, Directory, State};
@@ -36,8 +36,12 @@ pub struct Board {
     pub silences: Vec<Silence>,
     /// The rules in force.
     pub rules: Rules,
-    /// What keeps messages from being sent, one sentence each.
-    pub troubles: Vec<String>,
+    /// What is wrong with the files of the alerts directory.
+    pub errors: Vec<String>,
+    /// What keeps messages from arriving.
+    pub delivery: Delivery,
+    /// What the commands for the alerts depend on.
+    pub installation: Installation,
 }
 
 /// The thread ends after this is dropped.
@@ -49,9 +53,10 @@ impl Alerts {
     ///
     /// # Errors
     /// The directory cannot be used, or its rules have a mistake.
-    pub fn start(observer: Arc<Observer>, directory: Option<&Path>) -> files::Result<Alerts> {
-        let (directory, locked) = directory.map(Directory::take).transpose()?.unzip();
-        let mut watcher = Watcher { directory, ..Watcher::default() };
+    pub fn start(observer: Arc<Observer>, installation: Installation) -> files::Result<Alerts> {
+        let (directory, locked) = installation.alerts.as_deref().map(Directory::take).transpose()?.unzip();
+        let board = Board { installation, ..Board::default() };
+        let mut watcher = Watcher { directory, board, ..Watcher::default() };
         if let Some(directory) = &watcher.directory {
             (watcher.board.rules, watcher.board.engine) =
                 (directory.load_rules()?, directory.state()?.engine);
@@ -87,8 +92,6 @@ struct Watcher {
     outbox: Outbox,
     /// When the state was written, and the ids of its alerts.
     saved: (u64, Vec<String>),
-    /// The errors of the last step.
-    errors: Vec<String>,
     /// What was written last for `alert list`.
     delivery: Option<Delivery>,
 }
@@ -135,10 +138,10 @@ impl Watcher {
             let saved = directory.save_delivery(&delivery).map(|()| self.delivery = Some(delivery.clone()));
             errors.extend(saved.err().map(|error| error.to_string()));
         }
-        if errors.len() > self.errors.len() {
+        if errors.len() > board.errors.len() {
             tracing::warn!(errors = errors.join("; "), "the alerts directory has a problem");
         }
-        self.errors = errors;
-        board.troubles = self.errors.iter().cloned().chain(delivery.sentences()).collect();
+        board.errors = errors;
+        board.delivery = delivery;
     }
 }

@@ -89,8 +89,20 @@ macro_rules! row {
 }
 pub(super) use row;
 
+/// Some problems, and the command for them.
+#[derive(Debug, Clone)]
+pub(super) struct Card {
+    pub severity: &'static str,
+    pub messages: Vec<Text>,
+    pub advice: String,
+    pub command: String,
+}
+
 #[derive(Debug, Clone)]
 pub(super) enum Block {
+    /// The state of the whole cluster, and what was not checked.
+    Verdict(Text, Option<String>),
+    Problem(Card),
     Heading(Text),
     Note(Text),
     /// Figures with their labels.

@@ -9,14 +9,14 @@ use crate::finding::{Area, Finding};
 use crate::format::time;
 use crate::web::page::{Block, Page, Text, row};
 
-pub(super) fn gravest_first(context: &Context) -> Vec<&Alert> {
+fn gravest_first(context: &Context) -> Vec<&Alert> {
     let mut alerts = Vec::from_iter(context.board.engine.active.values());
     alerts.sort_by_key(|alert| std::cmp::Reverse((alert.finding.severity, alert.since_s)));
     alerts
 }
 
 /// The message, as a link to the page that shows more.
-fn message(context: &Context, finding: &Finding) -> Text {
+pub(super) fn message(context: &Context, finding: &Finding) -> Text {
     let href = match finding.kind.area() {
         Area::Namespace | Area::Storage => Some("/storage".to_owned()),
         Area::Scheduler => None,
@@ -33,14 +33,19 @@ pub(in crate::web) fn page(context: &Context) -> Page {
         let (id, severity) = (finding.id(), Text::styled(finding.severity.name(), finding.severity.name()));
         let silenced =
             if board.silences.iter().any(|silence| silence.covers(&id, now_s)) { "yes" } else { "" };
-        row![severity, message(context, finding), duration(now_s.saturating_sub(*since_s)), id, silenced]
+        let age = duration(now_s.saturating_sub(*since_s));
+        let remedy = board.installation.remedy(finding, &context.seen);
+        let mut cells = row![severity, message(context, finding), age, id, silenced];
+        cells.push(vec![remedy.advice().into(), Text::styled(remedy.line(), "command")]);
+        cells
     };
     page.table(
-        &["Severity", "Problem", "For", "Alert", "Silenced"],
+        &["Severity", "Problem", "For", "Alert", "Silenced", "What to do"],
         gravest_first(context).into_iter().map(active),
         "No alert is active.",
     );
-    page.blocks.extend(board.troubles.iter().map(|trouble| Block::Note(trouble.into())));
+    page.blocks.extend(super::problems::alert_cards(context));
+    page.blocks.extend(board.delivery.notes.iter().map(|note| Block::Note(format!("Note: {note}.").into())));
     page.heading("Silences");
     let silences =
         board.silences.iter().map(|silence| row![&silence.pattern, time(silence.until_s), &silence.comment]);

@@ -1,17 +1,14 @@
 //! The first page.
 
-use std::collections::BTreeSet;
-
+use monitor::summary::Counts;
 use queue::view::HostState;
 
-use super::{Context, Topic, brick_hosts, charts, disk_servers, master_hosts, masters};
-use crate::format::{bytes, counted};
-use crate::web::page::{Block, Page, Text};
+use super::{Context, Topic, charts, disk_servers, problems, queue_link};
+use crate::format::bytes;
+use crate::web::page::{Block, Page, Text, row};
 
-/// The hosts that are named above a row of charts.
-const NAMES_MAX: usize = 20;
-const ALERTS_MAX: usize = 5;
-const QUEUE_TOPICS: [Topic; 4] = [Topic::Jobs, Topic::Load, Topic::Memory, Topic::Network];
+const QUEUES_MAX: usize = 6;
+const MASTERS_MAX: usize = 10;
 
 fn tiles(context: &Context) -> Vec<(&'static str, Text)> {
     let (seen, mut tiles) = (&context.seen, Vec::new());
@@ -50,70 +47,52 @@ fn tiles(context: &Context) -> Vec<(&'static str, Text)> {
             ),
         ));
     }
-    let free = seen.mount.any().map(|space| space.free).or(data.map(|data| data.space().0));
-    tiles.extend(free.map(|free| ("Free space", Text::link(bytes(free), "/storage"))));
+    // A new leader knows no sizes until the bricks report.
+    let spaces = [seen.mount.any().map(|space| (space.free, space.total)), data.map(|data| data.space())];
+    let known = spaces.into_iter().flatten().find(|(_, total)| *total > 0);
+    tiles.extend(known.map(|(free, _)| ("Free space", Text::link(bytes(free), "/storage"))));
     tiles
 }
 
-pub(in crate::web) fn page(context: &Context) -> Page {
-    let (seen, mut page) = (&context.seen, Page::new("Cluster", "Cluster"));
-    page.blocks.push(Block::Tiles(tiles(context)));
-    let alerts = super::alerts::gravest_first(context).into_iter().take(ALERTS_MAX);
-    page.blocks.extend(alerts.map(|alert| {
-        Block::Note(Text::link(
-            Text::styled(&alert.finding.message, alert.finding.severity.name()),
-            "/alerts",
-        ))
-    }));
-    page.heading(Text::link("All hosts", "/hosts"));
-    page.blocks
-        .push(Block::Charts("cluster".into(), charts(&[Topic::Jobs, Topic::Load, Topic::Cpu, Topic::Space])));
-    for (name, counts) in seen.scheduler.any().into_iter().flat_map(|overview| &overview.queues) {
-        page.heading(Text::link(format!("Queue {name}"), format!("/queues/{name}")));
-        let hosts = counted(counts.hosts.len(), "host");
-        page = page.with_note(format!(
-            "{hosts}, {} of {} slots used, {} running, {} waiting",
-            counts.slots_used, counts.slots, counts.running, counts.waiting
-        ));
-        page.blocks.push(Block::Charts(format!("queue:{name}"), charts(&QUEUE_TOPICS)));
+/// The queues, and the hosts of the masters.
+fn scheduler(context: &Context, page: &mut Page) {
+    let Some(overview) = context.seen.scheduler.any() else { return };
+    let line = |(name, counts): (&String, &Counts)| {
+        let slots = format!("{} of {}", counts.slots_used, counts.slots);
+        let slots = Text::with_meter(slots, counts.slots_used, counts.slots);
+        row![queue_link(name), counts.hosts.len(), slots, counts.running, counts.waiting]
+    };
+    let mut queues = Vec::from_iter(&overview.queues);
+    queues.sort_by_key(|(_, counts)| std::cmp::Reverse(counts.slots_used));
+    let title = if queues.len() > QUEUES_MAX { "Busiest queues" } else { "Queues" };
+    page.heading(Text::link(title, "/hosts"));
+    page.table(
+        &["Queue", "Hosts", "Slots used", "Jobs running", "Jobs waiting"],
+        queues.into_iter().take(QUEUES_MAX).map(line),
+        "There are no queues.",
+    );
+    let Some(masters) = context.seen.masters.any() else { return };
+    let master = |host: &str, role: &str| Text { text: format!("{host} ({role})"), ..context.host(host) };
+    let active = masters.active.iter().map(|active| master(&active.process.host, "active"));
+    let standbys = masters.standbys.iter().map(|standby| master(&standby.host, "standby"));
+    let all = Vec::from_iter(active.chain(standbys).take(MASTERS_MAX));
+    if !all.is_empty() {
+        page.heading("Masters");
+        page.blocks.push(Block::Choices(all));
     }
-    let active =
-        seen.masters.any().and_then(|masters| masters.active.as_ref()).map(|active| &active.process.host);
-    let rows = [
-        (
-            "Masters",
-            "masters",
-            BTreeSet::from_iter(master_hosts(seen)),
-            masters(seen),
-            [Topic::Load, Topic::Cpu, Topic::Memory, Topic::Network],
-        ),
-        (
-            "Disk servers",
-            "disk-servers",
-            brick_hosts(seen).collect(),
-            disk_servers(seen),
-            [Topic::Load, Topic::Disk, Topic::Memory, Topic::Network],
-        ),
-    ];
-    for (title, source, hosts, recorded, topics) in
-        rows.into_iter().filter(|(_, _, hosts, ..)| !hosts.is_empty())
-    {
-        page.heading(title);
-        let name = |host: &&String| match context.host(host) {
-            link if source == "masters" && active == Some(host) => {
-                Text { text: format!("{host} (active)"), ..link }
-            }
-            link => link,
-        };
-        page.blocks.push(Block::Choices(hosts.iter().take(NAMES_MAX).map(name).collect()));
-        if recorded.len() < hosts.len() {
-            page = page.with_note(format!(
-                "The charts need an agent on each host. {} of {} have one.",
-                recorded.len(),
-                hosts.len()
-            ));
-        }
-        page.blocks.extend((!recorded.is_empty()).then(|| Block::Charts(source.into(), charts(&topics))));
+}
+
+pub(in crate::web) fn page(context: &Context) -> Page {
+    let mut page = Page::new("Cluster", "Cluster");
+    page.blocks = problems::blocks(context);
+    page.heading(Text::link("All hosts", "/hosts"));
+    page.blocks.push(Block::Tiles(tiles(context)));
+    let topics = [Topic::Jobs, Topic::Load, Topic::Cpu, Topic::Space];
+    page.blocks.push(Block::Charts("cluster".into(), charts(&topics)));
+    scheduler(context, &mut page);
+    if !disk_servers(&context.seen).is_empty() {
+        page.heading(Text::link("Disk servers that have an agent", "/storage"));
+        page.blocks.push(Block::Charts("disk-servers".into(), charts(&[Topic::Disk, Topic::Network])));
     }
     page
 }

@@ -5,6 +5,7 @@ pub(super) mod cluster;
 pub(super) mod hosts;
 pub(super) mod jobs;
 pub(super) mod machines;
+mod problems;
 pub(super) mod storage;
 
 use std::collections::BTreeSet;
