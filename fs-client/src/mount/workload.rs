@@ -4,13 +4,16 @@
 //! in a label: their standard input is an empty memory file called `brickyard job NUMBER TASK` or `brickyard vm NAME`. A
 //! session of ssh has the workload of the job's cgroup that its `sshd` has joined.
 //!
-//! 1. Only an ancestor of root or of the mount's user counts (`only_a_trusted_ancestor_names_a_workload`).
+//! 1. Only the processes and labels of root and of the mount's user count
+//!    (`only_a_trusted_ancestor_names_a_workload`).
 //! 2. No read can wait for this mount. `status` takes no lock of a process. A descriptor is read only from a process of
 //!    Brickyard that has children, and such a process is never in `execve`. Another thread reads the cgroup.
 
 use std::sync::LazyLock;
 use std::sync::mpsc::{self, SyncSender};
 use std::time::Duration;
+
+use rustix::fs::{AtFlags, CWD, StatxFlags};
 
 use super::process;
 
@@ -62,11 +65,16 @@ impl Status {
     }
 
     fn workload(&self, own_uid: u32) -> Option<Workload> {
-        if self.uid != 0 && self.uid != own_uid {
+        let is_trusted = |uid: u32| uid == 0 || uid == own_uid;
+        if !is_trusted(self.uid) {
             None
         } else if self.name.starts_with("brickyard") || self.name == "exe" {
             // A shepherd is started through `/proc/self/exe`.
-            of_label(std::fs::read_link(format!("/proc/{}/fd/0", self.pid)).ok()?.to_str()?)
+            let input = format!("/proc/{}/fd/0", self.pid);
+            let workload = of_label(std::fs::read_link(&input).ok()?.to_str()?)?;
+            // A user can pass a file to a process of root, as with `sudo`.
+            let file = rustix::fs::statx(CWD, input, AtFlags::STATX_DONT_SYNC, StatxFlags::UID).ok()?;
+            is_trusted(file.stx_uid).then_some(workload)
         } else if self.name.starts_with("sshd") {
             of_cgroups(&read_cgroups(self.pid)?)
         } else {
@@ -135,11 +143,12 @@ mod tests {
     fn only_a_trusted_ancestor_names_a_workload() {
         let label = memfd_create("brickyard job 12 3", MemfdFlags::CLOEXEC).unwrap();
         let mut child = Command::new("sleep").arg("60").stdin(label).spawn().unwrap();
+        let me = rustix::process::geteuid().as_raw();
         let seen_as = |uid, name: &str| {
-            Status { pid: child.id(), parent: 1, uid, name: name.to_owned() }.workload(1000)
+            Status { pid: child.id(), parent: 1, uid, name: name.to_owned() }.workload(me)
         };
         let found =
-            [seen_as(0, "brickyard"), seen_as(1000, "exe"), seen_as(7, "brickyard"), seen_as(0, "sh")];
+            [seen_as(0, "brickyard"), seen_as(me, "exe"), seen_as(me + 1, "brickyard"), seen_as(0, "sh")];
         let own = of(child.id());
         child.kill().unwrap();
         child.wait().unwrap();
