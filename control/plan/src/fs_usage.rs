@@ -16,6 +16,8 @@ const POLLS_PER_S_MIN: f64 = 20.0;
 const BYTES_PER_FLUSH_MAX: u64 = 1 << 20;
 
 /// The requests of a run's processes that have reached a mount. The kernel's caches answer the others.
+///
+/// The fields have the names that a mount gives them in JSON.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FsUsage {
@@ -30,10 +32,10 @@ pub struct FsUsage {
     /// The number of writes.
     pub writes: u64,
     /// The number of metadata operations.
-    pub metadata: u64,
-    /// The repeated queries of one name. They are a part of `metadata`.
+    pub metadata_ops: u64,
+    /// The repeated queries of one name. They are a part of `metadata_ops`.
     pub polls: u64,
-    /// The calls of `fsync` and `fdatasync`.
+    /// The calls of `fsync`, and the synchronous writes.
     pub flushes: u64,
     /// The time that all requests together have taken, in microseconds.
     pub wait_us: u64,
@@ -48,7 +50,7 @@ impl FsUsage {
             &mut self.small_reads,
             &mut self.written_bytes,
             &mut self.writes,
-            &mut self.metadata,
+            &mut self.metadata_ops,
             &mut self.polls,
             &mut self.flushes,
             &mut self.wait_us,
@@ -80,7 +82,7 @@ impl FsUsage {
 
     /// The number of all requests.
     pub fn operations(&self) -> u64 {
-        [self.reads, self.writes, self.metadata, self.flushes].into_iter().fold(0, u64::saturating_add)
+        [self.reads, self.writes, self.metadata_ops, self.flushes].into_iter().fold(0, u64::saturating_add)
     }
 
     /// The waiting time in seconds.
@@ -104,7 +106,7 @@ impl FsUsage {
         if is_costly(self.flushes, FLUSHES_PER_S_MIN) && bytes_each < BYTES_PER_FLUSH_MAX {
             findings.push(Finding::Flushes { flushes: self.flushes, bytes_each });
         }
-        if is_costly(self.polls, POLLS_PER_S_MIN) && self.polls > self.metadata / 2 {
+        if is_costly(self.polls, POLLS_PER_S_MIN) && self.polls > self.metadata_ops / 2 {
             findings.push(Finding::Polling { polls: self.polls });
         }
         findings
@@ -140,12 +142,12 @@ impl fmt::Display for Finding {
         match self {
             Finding::TinyReads { small_reads, reads } => write!(
                 f,
-                "The job spent its time on tiny reads: {small_reads} of its {reads} reads were small. \
+                "The job spent its time on tiny reads: {small_reads} of its {reads} reads asked for at most 4 KB. \
                  Read 1 MB or more at a time, pack small files into one, or copy them to $TMPDIR first."
             ),
             Finding::Flushes { flushes, bytes_each } => write!(
                 f,
-                "The job spent its time on flushes: it called fsync {flushes} times, after {bytes_each} bytes \
+                "The job spent its time on flushes: it synced its files {flushes} times, after {bytes_each} bytes \
                  on average. Flush once for each checkpoint, or write to $TMPDIR and copy the result at the end."
             ),
             Finding::Polling { polls } => write!(
@@ -167,7 +169,7 @@ mod tests {
         small_reads: 0,
         written_bytes: 0,
         writes: 0,
-        metadata: 0,
+        metadata_ops: 0,
         polls: 0,
         flushes: 0,
         wait_us: 0,
@@ -179,7 +181,7 @@ mod tests {
         assert_eq!(reader.findings(100, 1), [Finding::TinyReads { small_reads: 29_000, reads: 30_000 }]);
         let flusher = FsUsage { writes: 2_000, written_bytes: 200_000, flushes: 2_000, ..NONE };
         assert_eq!(flusher.findings(100, 1), [Finding::Flushes { flushes: 2_000, bytes_each: 100 }]);
-        let poller = FsUsage { metadata: 5_000, polls: 4_900, ..NONE };
+        let poller = FsUsage { metadata_ops: 5_000, polls: 4_900, ..NONE };
         assert_eq!(poller.findings(100, 1), [Finding::Polling { polls: 4_900 }]);
         assert!(poller.findings(100, 1)[0].to_string().contains("again 4900 times. Sleep"));
     }
@@ -199,8 +201,8 @@ mod tests {
             ("short", FsUsage { reads: 300, small_reads: 300, flushes: 50, wait_us, ..NONE }, 0, 1),
             ("streaming", FsUsage { reads: 900_000, small_reads: 30_000, wait_us, ..NONE }, 100, 1),
             ("checkpoints", FsUsage { written_bytes: 1 << 36, flushes: 2_000, wait_us, ..NONE }, 100, 1),
-            ("a check each second", FsUsage { metadata: 3_600, polls: 3_599, ..NONE }, 3_600, 1),
-            ("a walk", FsUsage { metadata: 900_000, polls: 9_000, wait_us, ..NONE }, 100, 1),
+            ("a check each second", FsUsage { metadata_ops: 3_600, polls: 3_599, ..NONE }, 3_600, 1),
+            ("a walk", FsUsage { metadata_ops: 900_000, polls: 9_000, wait_us, ..NONE }, 100, 1),
             ("a log for each rank", FsUsage { flushes: 10_000, wait_us, ..NONE }, 100, 1_000),
         ] {
             assert_eq!(usage.findings(wall_s, cores), [], "{name}");

@@ -21,6 +21,7 @@ pub(crate) mod cgroup;
 mod dialects;
 mod dir_watch;
 pub(crate) mod environment;
+mod fs_usage;
 mod gpus;
 mod guard;
 mod host_rules;

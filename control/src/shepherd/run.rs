@@ -29,7 +29,7 @@ use super::rules::{Act, Cause, Interruption, Rules, Seen};
 use super::scratch::Remover;
 use super::stage::Role;
 use super::starter::Refusal;
-use super::{own, remote, scratch, script_path, steps, unbegun, unbegun_at_shutdown};
+use super::{fs_usage, own, remote, scratch, script_path, steps, unbegun, unbegun_at_shutdown};
 use crate::spool::{self, Kill, Orders, SHUTDOWN_GRACE, Work};
 
 /// Pause between two rounds of killing.
@@ -102,7 +102,7 @@ impl<'a> Run<'a> {
         if let Err(error) = spool::write_started(&Disk::default(), self.dir, started_ms, false) {
             return Exit { unbegun: false, ..unbegun(failed::BEFORE_JOB, error.to_string()) };
         }
-        let exit = scratch::make(self.work, remover)
+        let mut exit = scratch::make(self.work, remover)
             .and_then(|()| self.execute(script, remover))
             .unwrap_or_else(|error| outcome(failed::BEFORE_JOB, 1, error.to_string()));
         kill_leftovers();
@@ -111,6 +111,7 @@ impl<'a> Run<'a> {
         }
         remover.wait(REMOVAL_WAIT);
         let (started_ms, ended_ms) = ((!exit.unbegun).then_some(started_ms), self.clock.now_ms());
+        exit.usage.fs = fs_usage::collect(self.work);
         // A job that was fenced may have failed by itself before it was killed.
         match self.lock.as_ref().and_then(RunLock::held).and_then(HeldLock::confirm) {
             Some(loss) if !exit.unbegun => {

@@ -103,6 +103,38 @@ fn field<'a>(record: &'a BTreeMap<String, String>, name: &str) -> &'a str {
     record.get(name).map_or("", String::as_str)
 }
 
+/// The mount's counts reach `qacct`, `sacct` and `seff`, each for its own job.
+#[test]
+fn the_io_of_each_job_is_accounted_and_judged() -> Result<()> {
+    let lab = Lab::start(2)?;
+    let show = |line: String| -> Result<String> { Ok(lab.q("brickyard").args(line.split(' ')).ok()?.text()) };
+    let flusher = lab.submit(&[], "dd if=/dev/zero of=log bs=100 count=500 oflag=dsync status=none")?;
+    // The reader is an orphan in a session of its own.
+    let healthy = lab.submit(
+        &[],
+        "dd if=/dev/zero of=data bs=1M count=8 oflag=direct status=none
+         setsid -f sh -c 'sleep 0.1; dd if=data bs=1M count=3 iflag=direct status=none' | cat >/dev/null",
+    )?;
+    lab.wait_for(&healthy, 1)?;
+    let reader = lab.submit(&[], "dd if=data of=/dev/null bs=512 count=1000 iflag=direct status=none")?;
+    lab.wait_for(&reader, 1)?;
+    let record = lab.wait_for(&flusher, 1)?.remove(0);
+    ensure!(field(&record, "iow") != "0.000s" && field(&record, "category") == "NONE", "{record:?}");
+
+    let disk = show(format!("sacct -nP -j {healthy}.batch -o MaxDiskRead,AveDiskWrite,TRESUsageOutTot"))?;
+    ensure!(disk == "3.00M|8.00M|fs/disk=8388608", "{disk}");
+    for (job, figure, advice) in [
+        (healthy, "Filesystem Written: 8.00 MB", None),
+        (reader, "Filesystem Read: 500.00 KB in 1000 requests", Some("tiny reads: 1000 of its 1000 reads")),
+        (flusher, "Filesystem Written: 48.83 KB", Some("spent its time on flushes")),
+    ] {
+        let shown = show(format!("seff {job}"))?;
+        ensure!(shown.contains(figure) && advice.is_none_or(|advice| shown.contains(advice)), "{shown}");
+        ensure!(shown.matches("Advice: ").count() == usize::from(advice.is_some()), "{shown}");
+    }
+    lab.finish()
+}
+
 /// A script with options inside runs as who handed it in, in the directory asked for, with the
 /// documented environment; output files are the user's; the exit code is the job's.
 #[test]

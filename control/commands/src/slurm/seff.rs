@@ -1,9 +1,11 @@
 //! `seff`: how much of its CPUs and memory a job has used. The lines are those of Slurm's script, which tools parse.
+//! The lines about the filesystem follow them.
 
 use std::ffi::OsString;
 use std::io::Write;
 use std::process::ExitCode;
 
+use plan::accounting::Entry;
 use plan::slurm::State;
 use queue::accounting::Wanted;
 
@@ -18,11 +20,16 @@ const HELP: &str = "\
 usage: seff JOB
 
 Shows how much of its CPUs and its memory a job has used. JOB can be a task, such as 12_3. An array shows each task.
-The figures of a job that runs are up to 30 seconds old.
+The figures of a job that runs are up to 30 seconds old. A job that has ended also shows its use of the filesystem,
+and whether it spent its time on tiny reads, flushes or polling.
 
   -h, --help     this text
   -v, --version  the version
 ";
+
+/// A job below both of these has no lines about the filesystem.
+const SHOWN_OPERATIONS_MIN: u64 = 100;
+const SHOWN_BYTES_MIN: u64 = 1 << 20;
 
 const OPTIONS: [Known; 2] = [("help", Some('h'), Takes::Nothing), ("version", Some('v'), Takes::Nothing)];
 
@@ -91,6 +98,22 @@ fn write_usage(out: &mut Output, row: &JobRow<'_>, reader: &mut StepReader) -> R
     }
     if row.ended_s.is_none() {
         writeln!(out, "WARNING: Efficiency statistics may be misleading for RUNNING jobs.")?;
+    }
+    row.entry.map_or(Ok(()), |entry| write_filesystem(out, entry))
+}
+
+fn write_filesystem(out: &mut Output, entry: &Entry) -> Result<(), Failure> {
+    let fs = entry.fs.unwrap_or_default();
+    if fs.operations() < SHOWN_OPERATIONS_MIN && fs.read_bytes.max(fs.written_bytes) < SHOWN_BYTES_MIN {
+        return Ok(());
+    }
+    writeln!(out, "Filesystem Read: {} in {} requests", size(fs.read_bytes), fs.reads)?;
+    writeln!(out, "Filesystem Written: {} in {} requests", size(fs.written_bytes), fs.writes)?;
+    writeln!(out, "Filesystem Metadata Operations: {}", fs.metadata_ops)?;
+    writeln!(out, "Filesystem Flushes: {}", fs.flushes)?;
+    writeln!(out, "Filesystem Waiting Time: {}", long_duration(fs.wait_s().round() as u64))?;
+    for finding in entry.findings() {
+        writeln!(out, "Advice: {finding}")?;
     }
     Ok(())
 }

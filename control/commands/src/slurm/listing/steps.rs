@@ -107,6 +107,11 @@ impl<'a> StepRow<'a> {
         until_s.saturating_sub(self.started_s).max(0).unsigned_abs()
     }
 
+    /// Whether its reads and writes are known. The script has them from the mounts, at the job's end.
+    pub fn knows_io(&self) -> bool {
+        self.number.is_some() || self.job.entry.is_some_and(|entry| entry.fs.is_some())
+    }
+
     pub fn cpu_ms(&self) -> u64 {
         self.usage.user_ms.saturating_add(self.usage.system_ms)
     }
@@ -137,7 +142,8 @@ fn peak_of(steps: &[StepInfo]) -> u64 {
     u64::try_from(peak).unwrap_or(u64::MAX)
 }
 
-/// The usage of a job without that of its steps. The memory is an estimate, because only the peaks are known.
+/// The usage of a job without that of its steps. The memory is an estimate, because only the peaks are known. So is the
+/// I/O, because that of a job counts only Brickyard's mounts.
 fn without_steps(job: &StepUsage, steps: &[StepInfo]) -> StepUsage {
     let rest = |part: fn(&StepUsage) -> u64| {
         steps.iter().map(|step| part(&step.usage)).fold(part(job), u64::saturating_sub)
@@ -148,6 +154,8 @@ fn without_steps(job: &StepUsage, steps: &[StepInfo]) -> StepUsage {
         system_ms: rest(|usage| usage.system_ms),
         max_rss_bytes: memory_bytes,
         total_rss_bytes: memory_bytes,
+        read_bytes: rest(|usage| usage.read_bytes),
+        written_bytes: rest(|usage| usage.written_bytes),
         ..StepUsage::default()
     }
 }
@@ -170,11 +178,14 @@ impl StepReader {
         StepReader { live: Some(usage::Reader::default()), ..StepReader::new(listing) }
     }
 
-    /// The CPU time and the peak memory of a whole job.
+    /// The CPU time and the peak memory of a whole job, and its I/O if it has ended.
     pub fn usage_of(&mut self, job: &JobRow<'_>) -> Result<StepUsage, Failure> {
         let ms = |seconds: f64| (seconds * 1e3) as u64;
         if let Some(entry) = job.entry {
+            let fs = entry.fs.unwrap_or_default();
             return Ok(StepUsage {
+                read_bytes: fs.read_bytes,
+                written_bytes: fs.written_bytes,
                 user_ms: ms(entry.user_s),
                 system_ms: ms(entry.system_s),
                 total_rss_bytes: entry.peak_bytes.max(entry.maxrss_kib.saturating_mul(1024)),
@@ -251,6 +262,10 @@ mod tests {
             let usage = without_steps(&job, steps);
             [usage.user_ms, usage.max_rss_bytes]
         };
+        let mut writer = step(0, 1, 0);
+        writer.usage.written_bytes = 30;
+        let left = without_steps(&StepUsage { read_bytes: 7, written_bytes: 100, ..job.clone() }, &[writer]);
+        assert_eq!([left.read_bytes, left.written_bytes], [7, 70]);
         assert_eq!(rest(&[]), [100, 100]);
         assert_eq!(rest(&[step(0, 5, 30), step(5, 9, 40)]), [30, 60]);
         assert_eq!(rest(&[step(0, 6, 30), step(5, 9, 40)]), [30, 30]);

@@ -145,21 +145,20 @@ fn mean_cpu(step: &StepRow<'_>) -> Option<String> {
     Some(long_duration(mean(step, step.cpu_ms()) / 1000))
 }
 
-/// Only a call of `srun` knows its reads from its writes.
 fn mean_io(step: &StepRow<'_>, bytes: u64) -> Option<String> {
-    step.number.map(|_| step.job.listing.units.disk(mean(step, bytes)))
+    step.knows_io().then(|| step.job.listing.units.disk(mean(step, bytes)))
 }
 
 /// The usage of all tasks, divided by `count`.
 fn usage_in(step: &StepRow<'_>, count: u32) -> Option<String> {
     let count = u64::from(count.max(1));
     let cpu = long_duration(step.cpu_ms() / count / 1000);
-    let read = step.number.map(|_| format!("fs/disk={},", step.usage.read_bytes / count)).unwrap_or_default();
+    let read = if step.knows_io() { format!("fs/disk={},", step.usage.read_bytes / count) } else { String::new() };
     Some(format!("cpu={cpu},{read}mem={}", step.job.listing.units.kib(step.usage.total_rss_bytes / count)))
 }
 
 fn usage_out(step: &StepRow<'_>, count: u32) -> Option<String> {
-    step.number.map(|_| format!("fs/disk={}", step.usage.written_bytes / u64::from(count.max(1))))
+    step.knows_io().then(|| format!("fs/disk={}", step.usage.written_bytes / u64::from(count.max(1))))
 }
 
 /// The fields of Slurm 22.05, in its order.
