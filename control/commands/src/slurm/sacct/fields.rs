@@ -153,7 +153,8 @@ fn mean_io(step: &StepRow<'_>, bytes: u64) -> Option<String> {
 fn usage_in(step: &StepRow<'_>, count: u32) -> Option<String> {
     let count = u64::from(count.max(1));
     let cpu = long_duration(step.cpu_ms() / count / 1000);
-    let read = if step.knows_io() { format!("fs/disk={},", step.usage.read_bytes / count) } else { String::new() };
+    let read =
+        if step.knows_io() { format!("fs/disk={},", step.usage.read_bytes / count) } else { String::new() };
     Some(format!("cpu={cpu},{read}mem={}", step.job.listing.units.kib(step.usage.total_rss_bytes / count)))
 }
 
