@@ -11,6 +11,7 @@
 //! - [`grant`]: how a restricted client proves its right to a file to a brick
 //! - [`buffer`], [`memory`]: reusable memory for payloads, and how much memory a process may use
 //! - [`eager`]: how work starts without waking another thread
+//! - [`fair`]: how users take turns
 //! - [`join`] and [`host_token`]: how a host obtains its certificates
 //! - [`leader`]: how a caller finds the namespace's leader
 //! - [`ping`]: whether a brick is reachable
@@ -31,6 +32,7 @@ pub mod durability;
 pub mod eager;
 pub mod ended;
 mod endpoint;
+pub mod fair;
 pub mod fingerprint;
 pub mod frame;
 pub mod fuzz;

@@ -100,6 +100,8 @@ pub const SMALL_FILE_RULE: u16 = 5;
 pub const SNAPSHOT_SPACE: u16 = 5;
 /// From this cluster version on, mounts and bricks report their [load](crate::meta::load).
 pub const LOAD: u16 = 5;
+/// From this cluster version on, a request names the [user](crate::fair::Requester) that it serves.
+pub const USER_TURNS: u16 = 5;
 
 /// The release that speaks this version as its newest.
 pub fn release_of(version: u16) -> Option<&'static str> {

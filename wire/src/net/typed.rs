@@ -2,6 +2,10 @@
 //!
 //! A request's header is a [`Protocol::Request`], and a reply's header is a `Result<Protocol::Reply, Status>`. Both
 //! are encoded by the [`codec`]. Payloads pass through unchanged.
+//!
+//! From cluster version [`USER_TURNS`] on, the header of a user's request ends in the uid, as four bytes in
+//! little-endian order. The handler runs for that [`Requester`], and otherwise for the caller's node
+//! (`user_travels_with_a_request_after_the_finalization`).
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -12,11 +16,13 @@ use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 use crate::codec::{self, CodecError};
+use crate::fair::Requester;
 use crate::frame::Frame;
 use crate::net::pool::Lane;
 use crate::net::{Arriving, BoxFuture, CutShort, Delivery, Endpoint, Handler, Net, NetError, Peer, Service};
 use crate::status::{Advice, Status};
 use crate::trace;
+use crate::version::USER_TURNS;
 
 /// The requests and replies of one service.
 pub trait Protocol: 'static {
@@ -115,7 +121,12 @@ impl Net {
         payload: Bytes,
         deadline: Instant,
     ) -> Result<(P::Reply, Bytes), CallError> {
-        let header = codec::encode(request).map_err(|e| malformed("request", &e))?;
+        let mut header = codec::encode(request).map_err(|e| malformed("request", &e))?;
+        if let Requester::User(uid) = Requester::current()
+            && self.cluster_version() >= USER_TURNS
+        {
+            header.extend_from_slice(&uid.to_le_bytes());
+        }
         let lane = if P::proves_liveness(request) {
             Lane::Liveness
         } else {
@@ -180,11 +191,16 @@ fn reply_frame<R: Serialize>(reply: &Result<R, Status>, payload: Bytes) -> Frame
 }
 
 /// Decodes a request. The error is the reply to a malformed one, or to one that is newer than its connection.
-fn decode_request<P: Protocol>(peer: &Peer, header: &[u8]) -> Result<P::Request, Frame> {
+fn decode_request<P: Protocol>(peer: &Peer, header: &[u8]) -> Result<(P::Request, Requester), Frame> {
     let decoded = match codec::split(header) {
         (version, _) if version > peer.version => Err(CodecError::Newer(version)),
-        (version, body) => codec::decode_body(version, body),
+        (version, body) => codec::take_body::<P::Request>(version, body),
     };
+    let decoded = decoded.and_then(|(request, rest)| match <[u8; 4]>::try_from(rest) {
+        Ok(uid) if peer.version >= USER_TURNS => Ok((request, Requester::User(u32::from_le_bytes(uid)))),
+        _ if rest.is_empty() => Ok((request, Requester::Node(peer.identity.node))),
+        _ => Err(CodecError::Trailing(rest.len())),
+    });
     decoded.map_err(|error| {
         tracing::info!(service = %P::SERVICE, from = peer.address, %error, "answered a malformed request");
         reply_frame::<P::Reply>(&Err(Status::Malformed), Bytes::new())
@@ -193,12 +209,12 @@ fn decode_request<P: Protocol>(peer: &Peer, header: &[u8]) -> Result<P::Request,
 
 impl<P: Protocol, H: TypedHandler<P>> Handler for Typed<P, H> {
     fn handle(self: Arc<Self>, peer: Arc<Peer>, request: Frame) -> BoxFuture<'static, Frame> {
-        let decoded = match decode_request::<P>(&peer, &request.header) {
+        let (decoded, requester) = match decode_request::<P>(&peer, &request.header) {
             Ok(decoded) => decoded,
             Err(rejection) => return Box::pin(std::future::ready(rejection)),
         };
         let operation = P::operation(&decoded);
-        let answer = self.handler.clone().handle(peer, decoded, request.payload);
+        let answer = requester.scope(self.handler.clone().handle(peer, decoded, request.payload));
         Box::pin(trace::request(P::SERVICE.name(), operation, async move {
             let (reply, payload) = answer.await;
             reply_frame(&reply, payload)
@@ -212,12 +228,12 @@ impl<P: Protocol, H: TypedHandler<P>> Handler for Typed<P, H> {
         payload: Arriving,
     ) -> BoxFuture<'static, Result<Frame, CutShort>> {
         Box::pin(async move {
-            let decoded = match decode_request::<P>(&peer, &header) {
+            let (decoded, requester) = match decode_request::<P>(&peer, &header) {
                 Ok(decoded) => decoded,
                 Err(rejection) => return Ok(rejection),
             };
             let operation = P::operation(&decoded);
-            let answer = self.handler.clone().handle_arriving(peer, decoded, payload);
+            let answer = requester.scope(self.handler.clone().handle_arriving(peer, decoded, payload));
             let (reply, payload) = trace::request(P::SERVICE.name(), operation, answer).await?;
             Ok(reply_frame(&reply, payload))
         })

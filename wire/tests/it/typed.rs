@@ -4,10 +4,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use wire::fair::Requester;
 use wire::frame::Frame;
 use wire::net::typed::Typed;
 use wire::net::{BoxFuture, CallError, Delivery, NetConfig, Peer, Protocol, Role, Service, TypedHandler};
 use wire::status::{Advice, Status};
+use wire::version::USER_TURNS;
 
 use crate::support::*;
 
@@ -19,6 +21,8 @@ enum Request {
     Fail,
     Hang,
     Heartbeat,
+    /// Asks for the uid that the handler runs for. It is 0 for the node of the caller.
+    User,
 }
 
 impl Protocol for Sums {
@@ -36,7 +40,7 @@ struct Adder;
 impl TypedHandler<Sums> for Adder {
     fn handle(
         self: Arc<Self>,
-        _peer: Arc<Peer>,
+        peer: Arc<Peer>,
         request: Request,
         payload: Bytes,
     ) -> BoxFuture<'static, (Result<u32, Status>, Bytes)> {
@@ -46,6 +50,11 @@ impl TypedHandler<Sums> for Adder {
                 Request::Fail => (Err(Status::DiskFailed), Bytes::new()),
                 Request::Hang => std::future::pending().await,
                 Request::Heartbeat => (Ok(0), Bytes::new()),
+                Request::User => match Requester::current() {
+                    Requester::User(uid) => (Ok(uid), Bytes::new()),
+                    Requester::Node(node) if node == peer.identity.node => (Ok(0), Bytes::new()),
+                    _ => (Err(Status::Forbidden), Bytes::new()),
+                },
             }
         })
     }
@@ -74,6 +83,23 @@ async fn typed_calls_carry_replies_and_statuses() {
         let reply = client.call(&to, Service::Brick, garbage, deadline()).await.unwrap();
         let reply: Result<u32, Status> = postcard::from_bytes(&reply.header).unwrap();
         assert_eq!(reply, Err(Status::Malformed));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn user_travels_with_a_request_after_the_finalization() {
+    for listen in everywhere() {
+        let cluster = Cluster::new(1);
+        let brick = cluster.net(Role::Brick);
+        let client = cluster.net(Role::Client);
+        let handler = Typed::<Sums, _>::handler(Arc::new(Adder));
+        let serving = brick.serve(&listen, Service::Brick, handler).await.unwrap();
+        let to = serving.endpoint();
+        let ask = || client.request::<Sums>(&to, &Request::User, Bytes::new(), deadline());
+        assert_eq!(Requester::User(1000).scope(ask()).await.unwrap().0, 0);
+        client.raise_cluster_version(USER_TURNS);
+        assert_eq!(Requester::User(1000).scope(ask()).await.unwrap().0, 1000);
+        assert_eq!(ask().await.unwrap().0, 0);
     }
 }
 
