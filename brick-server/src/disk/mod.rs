@@ -87,10 +87,10 @@ impl Disk {
         self.try_run_as(Cost::Small, job).await
     }
 
-    /// Rejects a new read or write while its jobs would wait too long. A disk that hangs is not overloaded, and its
-    /// clients must give up in the end.
+    /// Rejects a new read or write while the jobs of its requester would wait too long. A disk that hangs is not
+    /// overloaded, and its clients must give up in the end.
     pub fn admit_new_work(&self, cluster_version: impl FnOnce() -> u16) -> Result<(), Status> {
-        if self.pool.backlog().wait < OVERLOADED_AFTER {
+        if self.pool.expected_wait() < OVERLOADED_AFTER {
             Ok(())
         } else if self.store.stalled_for() < OVERLOADED_AFTER {
             Err(Status::overloaded(cluster_version()))

@@ -6,6 +6,7 @@
 //! 1. Bulk jobs never occupy all threads (`a_small_job_passes_bulk_jobs`).
 //! 2. The pool knows how long a new job would wait, so that the brick can reject new work in time
 //!    (`wait_follows_the_queue_and_the_time_of_jobs`).
+//! 3. Requesters take turns, and each waits only as long as its own turns take (`users_take_turns_at_a_held_disk`).
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -14,6 +15,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
+use wire::fair::{self, Requester};
 
 #[cfg(test)]
 type Delay = Box<dyn Fn() -> std::time::Duration + Send + Sync>;
@@ -41,7 +43,7 @@ struct Waiting {
 /// The state of a pool's queue.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Backlog {
-    /// How long the oldest job has waited, or how long the queued jobs will take if that is longer.
+    /// How long the oldest job has waited.
     pub wait: Duration,
     /// The jobs that have ended so far.
     pub completed: u64,
@@ -49,7 +51,8 @@ pub struct Backlog {
 
 #[derive(Default)]
 struct Queue {
-    jobs: VecDeque<Waiting>,
+    urgent: VecDeque<Waiting>,
+    jobs: fair::Queue<Waiting>,
     threads: u32,
     /// The moving average of the time that a job takes.
     job_time: Duration,
@@ -60,10 +63,14 @@ struct Queue {
 }
 
 impl Queue {
-    /// Takes the oldest job that may start.
+    /// Takes the next job that may start.
     fn next(&mut self) -> Option<Waiting> {
-        let at = self.jobs.iter().position(|job| job.cost != Cost::Bulk || self.bulk_threads > 0)?;
-        self.jobs.remove(at).inspect(|job| self.bulk_threads -= usize::from(job.cost == Cost::Bulk))
+        if let Some(urgent) = self.urgent.pop_front() {
+            return Some(urgent);
+        }
+        let job = self.jobs.take(|job| job.cost != Cost::Bulk || self.bulk_threads > 0)?;
+        self.bulk_threads -= usize::from(job.cost == Cost::Bulk);
+        Some(job)
     }
 
     fn record_end(&mut self, cost: Cost, took: Duration) {
@@ -73,10 +80,14 @@ impl Queue {
     }
 
     fn backlog(&self) -> Backlog {
-        // An urgent job at the front can be younger than the one behind it.
-        let waited = self.jobs.iter().take(2).map(|job| job.since.elapsed()).max().unwrap_or_default();
-        let work = self.job_time.saturating_mul(u32::try_from(self.jobs.len()).unwrap_or(u32::MAX));
-        Backlog { wait: waited.max(work / self.threads.max(1)), completed: self.completed }
+        let waits = self.jobs.oldest_of_each().chain(self.urgent.front()).map(|job| job.since.elapsed());
+        Backlog { wait: waits.max().unwrap_or_default(), completed: self.completed }
+    }
+
+    fn wait_of(&self, requester: Requester) -> Duration {
+        let waited = self.jobs.oldest_of(requester).map_or(Duration::ZERO, |job| job.since.elapsed());
+        let ahead = u32::try_from(self.jobs.ahead_of(requester)).unwrap_or(u32::MAX);
+        waited.max(self.job_time.saturating_mul(ahead) / self.threads.max(1))
     }
 }
 
@@ -144,7 +155,7 @@ impl Pool {
         }
     }
 
-    /// Runs a small job on one of the threads, in the order of calls. It runs even if the future is dropped.
+    /// Runs a small job on one of the threads, in the turn of the current requester. It runs even if the future is dropped.
     pub async fn run<T: Send + 'static>(
         &self,
         job: impl FnOnce() -> T + Send + 'static,
@@ -188,9 +199,9 @@ impl Pool {
             };
             let waiting = Waiting { cost, since: Instant::now(), job: Box::new(job) };
             if cost == Cost::Urgent {
-                queue.jobs.push_front(waiting);
+                queue.urgent.push_back(waiting);
             } else {
-                queue.jobs.push_back(waiting);
+                queue.jobs.push(Requester::current(), waiting);
             }
         }
         self.shared.wake.notify_one();
@@ -200,6 +211,11 @@ impl Pool {
     /// The state of the queue.
     pub fn backlog(&self) -> Backlog {
         self.shared.lock().backlog()
+    }
+
+    /// How long the current requester's oldest job has waited, or how long a new one would wait if that is longer.
+    pub fn expected_wait(&self) -> Duration {
+        self.shared.lock().wait_of(Requester::current())
     }
 
     /// Finishes the jobs that wait, then ends the threads.
@@ -240,6 +256,7 @@ fn work(shared: &Shared) {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+    use crate::disk::reads::tests::is_pending;
 
     /// Results come back, a panic is told to its caller alone, and a closed pool refuses.
     #[tokio::test]
@@ -262,10 +279,34 @@ mod tests {
     fn wait_follows_the_queue_and_the_time_of_jobs() {
         let mut queue = Queue { threads: 5, ..Queue::default() };
         (0..200).for_each(|_| queue.record_end(Cost::Small, Duration::from_secs(40)));
-        assert_eq!(queue.backlog().wait, Duration::ZERO);
+        assert_eq!(queue.wait_of(Requester::User(1)), Duration::ZERO);
         let waiting = || Waiting { cost: Cost::Small, since: Instant::now(), job: Box::new(|| {}) };
-        queue.jobs.extend(std::iter::repeat_with(waiting).take(100));
-        assert_eq!(queue.backlog().wait.as_secs(), 799);
+        (0..100).for_each(|_| queue.jobs.push(Requester::User(1), waiting()));
+        assert_eq!(queue.wait_of(Requester::User(1)).as_secs(), 799);
+        assert_eq!(queue.wait_of(Requester::User(2)).as_secs(), 7, "another user waits for one job");
+    }
+
+    /// The disk is held, so no job starts until the test takes it.
+    #[test]
+    fn users_take_turns_at_a_held_disk() {
+        let shared = Arc::new(Shared::default());
+        shared.lock().bulk_threads = 1;
+        let pool = Pool { shared: shared.clone(), threads: Mutex::default(), most: 64, delay: None };
+        let (started, order) = std::sync::mpsc::channel();
+        let submit = |user: u32, cost: Cost, name: &'static str| {
+            let started = started.clone();
+            let job = pool.run_as(cost, move || started.send(name).unwrap());
+            assert!(is_pending(&mut Box::pin(Requester::User(user).scope(job))));
+        };
+        (0..20).for_each(|_| submit(1, Cost::Small, "flood"));
+        submit(2, Cost::Small, "small");
+        submit(2, Cost::Bulk, "bulk");
+        submit(1, Cost::Urgent, "urgent");
+        shared.lock().closed = true;
+        work(&shared);
+        let order = Vec::from_iter(order.try_iter());
+        assert_eq!(order[..6], ["urgent", "flood", "small", "flood", "bulk", "flood"]);
+        assert_eq!(order.len(), 23);
     }
 
     #[tokio::test]
