@@ -5,6 +5,7 @@
 //! 2. No command is proposed that a server of the cluster version could not decode
 //!    (`newer_command_is_not_proposed`).
 //! 3. The commands of sessions wait before the log, and not in it, so that a brick's death is recorded soon under any load.
+//!    Their users take turns there (`users_take_turns_at_a_held_log`).
 
 pub mod map_cache;
 pub mod map_changes;
@@ -13,7 +14,8 @@ pub mod stop;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
-use tokio::sync::{Notify, Semaphore, SemaphorePermit, watch};
+use tokio::sync::{Notify, watch};
+use wire::fair::{Permit, Semaphore};
 use wire::id::MapEpoch;
 use wire::map::ClusterMap;
 use wire::meta::{ClockReading, ClusterReply, FsRequest, ServerInfo, Timestamp};
@@ -218,13 +220,13 @@ impl Context {
     }
 
     /// Waits until the log may take another command of a session (invariant 3).
-    async fn turn_of_session(&self) -> Result<SemaphorePermit<'_>, Status> {
-        if let Ok(turn) = self.session_commands.try_acquire() {
+    async fn turn_of_session(&self) -> Result<Permit<'_>, Status> {
+        if let Some(turn) = self.session_commands.try_acquire(1) {
             return Ok(turn);
         }
         let before = self.applied_commands.load(Ordering::Relaxed);
-        match tokio::time::timeout(OVERLOADED_AFTER, self.session_commands.acquire()).await {
-            Ok(Ok(turn)) => Ok(turn),
+        match tokio::time::timeout(OVERLOADED_AFTER, self.session_commands.acquire(1)).await {
+            Ok(turn) => Ok(turn),
             _ if self.applied_commands.load(Ordering::Relaxed) == before => Err(Status::Busy),
             _ => Err(Status::overloaded(self.map().version())),
         }

@@ -65,6 +65,7 @@ mod store;
 mod stored_logs;
 mod tokens;
 mod trash;
+mod turns;
 mod upgrade;
 mod usage;
 mod watch;
