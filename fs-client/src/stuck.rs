@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use wire::fair::Requester;
 use wire::id::Ino;
 
 use crate::locked;
@@ -140,15 +141,16 @@ impl Operations {
     }
 }
 
-/// Wraps work that another task does for the current operation, so that its waits are recorded for that operation.
+/// Wraps work that another task does for the current operation. Its waits are recorded for that operation, and it has
+/// the same requester.
 pub(crate) fn part_of_operation<T>(work: impl Future<Output = T>) -> impl Future<Output = T> {
     let current = CURRENT.try_with(Arc::clone).ok();
-    async move {
+    Requester::current().scope(async move {
         match current {
             Some(operation) => CURRENT.scope(operation, work).await,
             None => work.await,
         }
-    }
+    })
 }
 
 /// Records why the current operation waits.

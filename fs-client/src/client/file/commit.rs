@@ -92,8 +92,9 @@ impl Files {
         // Writers are about to wait for memory.
         let urgency = if self.has_unstable_beyond(1) { Urgency::Soon } else { Urgency::Background };
         let (files, inode) = (self.clone(), inode.clone());
+        let writer = state.upkeep.writer;
         self.rpc.runtime.spawn(async move {
-            let work = files.write_back_with(&inode, urgency);
+            let work = writer.scope(files.write_back_with(&inode, urgency));
             let written = files.rpc.operations.run("write-behind", inode.ino, work).await;
             if let Some(error) = written.err().filter(|_| !files.rpc.is_stopping()) {
                 tracing::warn!(inode = %inode.ino, %error, "could not write a file back; trying again");

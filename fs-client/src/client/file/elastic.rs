@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
+use wire::fair::Semaphore;
 
 /// The rate is measured over at least this time.
 const PERIOD: Duration = Duration::from_millis(200);
@@ -19,7 +19,7 @@ pub(super) const BYTES_PER_SECOND: u64 = 640 << 20;
 /// The same for the limit on small writes. The default then holds a hundredth of a second.
 pub(super) const SMALL_WRITES_PER_SECOND: u64 = 6400;
 
-/// A semaphore whose size changes.
+/// A fair semaphore whose size changes.
 #[derive(Debug)]
 pub(crate) struct Elastic {
     pub(crate) permits: Arc<Semaphore>,
@@ -121,8 +121,8 @@ mod tests {
     async fn returned_permits_pay_for_a_fall() {
         let limit = Elastic::new(10, 1, 3);
         limit.resize(3);
-        let held = limit.permits.try_acquire_many(8).unwrap();
-        limit.permits.try_acquire_many(17).unwrap().forget();
+        let held = limit.permits.try_acquire(8).unwrap();
+        limit.permits.try_acquire(17).unwrap().forget();
         limit.resize(1);
         limit.release(12);
         assert_eq!(limit.permits.available_permits(), 0);

@@ -71,7 +71,7 @@ impl Files {
             Ok(is_ready.then(|| (*barrier, Extra::default())))
         };
         let gate = inode.gate.lock().await;
-        let _slot = self.flush_slots.acquire().await;
+        let _slot = self.flush_slots.acquire(1).await;
         Ok(self.flush_once(inode, &gate, prepare).await? || is_done())
     }
 

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::Bytes;
 use tokio::sync::{Notify, RwLock};
 use tokio::time::Instant;
+use wire::fair::Requester;
 use wire::id::Ino;
 use wire::meta::{Attr, FileState, Timestamp, WriteMode};
 
@@ -59,6 +60,8 @@ pub(super) struct Upkeep {
     /// Its share of the client's window, and of the unstable bytes.
     pub(super) window: Share,
     pub(super) unstable_bytes: u64,
+    /// The last writer. The buffered writes are sent in its turns.
+    pub(super) writer: Requester,
 }
 
 #[derive(Debug)]

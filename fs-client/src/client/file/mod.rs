@@ -50,7 +50,8 @@ use std::collections::HashSet;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, OnceLock};
 
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Notify;
+use wire::fair::Semaphore;
 use wire::id::{DataVersion, Ino};
 
 pub(crate) use current::{Content, Progress};

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use tokio::time::{Instant, timeout};
 use wire::brick::WriteOp;
 use wire::chunk::BLOCK_BYTES;
+use wire::fair::Requester;
 use wire::id::SessionId;
 use wire::net::BULK_BYTES;
 
@@ -159,7 +160,11 @@ impl Files {
     }
 
     async fn flight(self: Arc<Self>, inode: Arc<Inode>, (under, piece): Due) {
-        self.rpc.operations.run("write-behind", inode.ino, self.fly(&inode, under, piece)).await;
+        let writer = inode.state().upkeep.writer;
+        self.rpc
+            .operations
+            .run("write-behind", inode.ino, writer.scope(self.fly(&inode, under, piece)))
+            .await;
     }
 
     async fn fly(self: &Arc<Self>, inode: &Arc<Inode>, (session, stack): (SessionId, Stack), piece: Piece) {
@@ -240,7 +245,7 @@ impl Files {
             (&self.flight_slots, bytes)
         };
         // Without a slot by the deadline, the request fails at once.
-        let slot = self.rpc.overloads.wait(&mut retry, slots.permits.acquire()).await;
+        let slot = self.rpc.overloads.wait(&mut retry, slots.permits.acquire(1)).await;
         add(&metrics.flights_now, 1);
         let index = change.index;
         let mut sending = pin!(self.rpc.change(condition, stack, change, retry.deadline()));
@@ -371,7 +376,7 @@ impl Files {
         if self.window.available() < len {
             self.hurry_all();
         }
-        self.wait_for_writes(&mut retry, "space in the mount's write window", self.window.take(len)).await?
+        self.wait_for_writes(&mut retry, "space in the mount's write window", self.window.take(len)).await
     }
 
     /// Waits for an event that the progress of earlier writes causes.
@@ -391,6 +396,7 @@ impl Files {
             state.writeback.hurry();
         }
         state.upkeep.window.add(room);
+        state.upkeep.writer = Requester::current();
     }
 }
 

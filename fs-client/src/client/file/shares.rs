@@ -60,7 +60,7 @@ impl Files {
         for (number, change) in changes.iter().enumerate() {
             let (files, stack, change) = (self.clone(), stack.clone(), change.clone());
             calls.spawn(part_of_operation(async move {
-                let _slot = files.flight_slots.permits.acquire().await;
+                let _slot = files.flight_slots.permits.acquire(1).await;
                 let is_wanted = || !files.is_rolled_back_since(map);
                 let changed = files.rpc.change((session, is_wanted), &stack, change, files.rpc.deadline());
                 Ok((number, changed.await?))

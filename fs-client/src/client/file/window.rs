@@ -1,11 +1,10 @@
 //! The limit on dirty and in-flight bytes. A part of it is reserved for files with little data, so that streams never
 //! make their writers wait (`a_small_write_passes_a_full_window`).
 
-use tokio::sync::{Semaphore, SemaphorePermit};
+use wire::fair::{Permit, Semaphore};
 
 use super::elastic::{BYTES_PER_SECOND, Elastic};
 use super::stalled::{Stalled, StalledPart};
-use crate::error::Error;
 
 /// The smallest window, in bytes.
 const MIN_BYTES: usize = 2 << 20;
@@ -15,7 +14,7 @@ const RESERVE_DIVISOR: usize = 16;
 /// Window space for one write. It is returned unless it is spent.
 #[derive(Debug)]
 pub(crate) struct Room<'a> {
-    permit: SemaphorePermit<'a>,
+    permit: Permit<'a>,
     is_reserved: bool,
 }
 
@@ -78,17 +77,16 @@ impl Window {
     }
 
     pub(super) fn try_take_reserved(&self, len: usize) -> Option<Room<'_>> {
-        Some(Room { permit: self.reserve.try_acquire_many(len as u32).ok()?, is_reserved: true })
+        Some(Room { permit: self.reserve.try_acquire(len)?, is_reserved: true })
     }
 
     pub(super) fn try_take(&self, len: usize) -> Option<Room<'_>> {
-        Some(Room { permit: self.common.permits.try_acquire_many(len as u32).ok()?, is_reserved: false })
+        Some(Room { permit: self.common.permits.try_acquire(len)?, is_reserved: false })
     }
 
-    /// Waits for space, in the order of the calls.
-    pub(super) async fn take(&self, len: usize) -> Result<Room<'_>, Error> {
-        let permit = self.common.permits.acquire_many(len as u32).await.map_err(|_| Error::Stopping)?;
-        Ok(Room { permit, is_reserved: false })
+    /// Waits for space. Users take turns.
+    pub(super) async fn take(&self, len: usize) -> Room<'_> {
+        Room { permit: self.common.permits.acquire(len).await, is_reserved: false }
     }
 
     /// Takes back what a file has beyond the `needed` bytes. The reserve gets its part first.

@@ -12,7 +12,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bytes::Bytes;
-use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio::sync::watch;
+use wire::fair::OwnedPermit;
 
 pub(crate) use files::{FIRST_BYTES, Fetch, Leased, MAX_WINDOW, NextFiles};
 pub(crate) use stream::{Stream, Streams};
@@ -51,7 +52,7 @@ pub(crate) struct Slot {
     pub(crate) len: u64,
     /// Its pages whose last byte was not handed out yet.
     left: Vec<bool>,
-    _room: Option<OwnedSemaphorePermit>,
+    _room: Option<OwnedPermit>,
 }
 
 impl Slot {
@@ -60,7 +61,7 @@ impl Slot {
         outcome: watch::Receiver<Outcome>,
         version: u64,
         len: u64,
-        room: Option<OwnedSemaphorePermit>,
+        room: Option<OwnedPermit>,
     ) -> Slot {
         let left = vec![true; len.div_ceil(PAGE_BYTES) as usize];
         Slot { outcome, version, len, left, _room: room }

@@ -12,13 +12,15 @@
 //! 3. Capacity is never leaked (`who_gives_up_leaves_room`).
 //! 4. The time that a first attempt spends in a moving queue counts against no deadline. A retry has no such allowance,
 //!    and goes first (`only_what_is_new_in_a_line_that_moves_is_excused`, `what_is_sent_again_goes_first`).
+//! 5. Users take turns (`users_take_turns`).
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
+use wire::fair::{Queue, Requester};
 use wire::id::BrickId;
 
 use crate::locked;
@@ -142,7 +144,7 @@ struct Waiter {
 #[derive(Debug, Default)]
 struct State {
     gauges: Gauges,
-    line: VecDeque<Waiter>,
+    line: Queue<Waiter>,
 }
 
 /// One direction of a mount's traffic with bricks. Clones are the same one.
@@ -182,7 +184,7 @@ impl Throttle {
     /// `horizon`: about how long a transfer with a brick is to take at most.
     pub(super) fn new(horizon: Duration) -> Self {
         let gauges = Gauges { horizon, ..Gauges::default() };
-        Self(Arc::new(Mutex::new(State { gauges, line: VecDeque::new() })))
+        Self(Arc::new(Mutex::new(State { gauges, line: Queue::default() })))
     }
 
     /// Waits for capacity at one of these bricks, and prefers the earlier among equals. `None` if there are none.
@@ -195,15 +197,9 @@ impl Throttle {
             return Some(Turn { brick, excused, bytes, counted: Some(self.clone()), arrived: None });
         }
         let (tell, mut told) = oneshot::channel();
-        {
-            let line = &mut locked(&self.0).line;
-            let place = match standing {
-                Standing::New => line.len(),
-                Standing::Again => line.partition_point(|waiter| waiter.standing == Standing::Again),
-            };
-            let (choice, since) = (choice.to_vec(), Instant::now());
-            line.insert(place, Waiter { choice, bytes, standing, since, excused, tell });
-        }
+        let waiter =
+            Waiter { choice: choice.to_vec(), bytes, standing, since: Instant::now(), excused, tell };
+        locked(&self.0).line.push(Requester::current(), waiter);
         loop {
             self.call_next();
             if let Ok(turn) = timeout(LOOK_EVERY, &mut told).await {
@@ -234,15 +230,22 @@ impl Throttle {
         self.call_next();
     }
 
-    /// Starts all waiters that have capacity, in the order of the queue.
+    /// Starts all waiters that have capacity, in the order of the queue, and retries first.
     fn call_next(&self) {
         let mut called = Vec::new();
         {
             let (State { gauges, line }, now) = (&mut *locked(&self.0), Instant::now());
-            for waiter in std::mem::take(line).into_iter().filter(|waiter| !waiter.tell.is_closed()) {
-                match gauges.begin(&waiter.choice, waiter.bytes, now) {
-                    Some(brick) => called.push((brick, waiter)),
-                    None => line.push_back(waiter),
+            while line.take(|waiter| waiter.tell.is_closed()).is_some() {}
+            for standing in [Standing::Again, Standing::New] {
+                let mut chosen = None;
+                while let Some(waiter) = line.take(|waiter| {
+                    if waiter.standing == standing {
+                        chosen = gauges.begin(&waiter.choice, waiter.bytes, now);
+                    }
+                    chosen.is_some()
+                }) && let Some(brick) = chosen.take()
+                {
+                    called.push((brick, waiter));
                 }
             }
         }
@@ -377,6 +380,22 @@ mod tests {
             assert!(now(waiter).await.is_none());
         }
         for next in [1, 2, 0] {
+            drop(ahead);
+            ahead = now(&mut line[next]).await;
+            assert!(ahead.is_some(), "{next}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn users_take_turns() {
+        let throttle = Throttle::new(WRITE_HORIZON);
+        let mut ahead = throttle.turn(&[A], MIB, New).await;
+        let mut line =
+            [1, 1, 1, 2].map(|user| Box::pin(Requester::User(user).scope(throttle.turn(&[A], MIB, New))));
+        for waiter in &mut line {
+            assert!(now(waiter).await.is_none());
+        }
+        for next in [0, 3, 1, 2] {
             drop(ahead);
             ahead = now(&mut line[next]).await;
             assert!(ahead.is_some(), "{next}");

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use rustix::io::Errno;
 use tokio::sync::watch;
+use wire::fair::Requester;
 use wire::id::Ino;
 use wire::meta::{Attr, MAX_NAME_BYTES, NewInode};
 
@@ -205,7 +206,7 @@ impl Adapter {
     ) {
         let (reply, runtime) = (reply.later(&self.interrupts), self.client.runtime());
         let _context = runtime.enter();
-        wire::eager::start(runtime, inherit(work(self.client.clone(), reply)));
+        wire::eager::start(runtime, Requester::current().scope(inherit(work(self.client.clone(), reply))));
     }
 
     /// Whether a change by this user may have to clear privileges that the kernel does not know of.

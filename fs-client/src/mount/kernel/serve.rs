@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use fuser::InitFlags;
 use rustix::io::Errno;
+use wire::fair::Requester;
 
 use super::abi::{self, Input};
 use super::attach::{Agreed, Connection};
@@ -180,7 +181,7 @@ impl Dispatcher {
             Ok(request) => {
                 let mut reply = Reply::new(request.unique, request.pid, device);
                 reply.repeatable = self.handler.is_open_ended(&request).then(|| bytes.to_vec());
-                self.handler.handle(&request, reply);
+                Requester::User(request.uid).run(|| self.handler.handle(&request, reply));
             }
             Err(Malformed::Body { unique, opcode }) => {
                 tracing::warn!(opcode, len = bytes.len(), "the kernel sent a request that is too short");

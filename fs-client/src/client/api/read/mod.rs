@@ -15,6 +15,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use wire::fair::Requester;
 use wire::layout::Piece;
 
 use super::Client;
@@ -260,8 +261,7 @@ impl Client {
             {
                 continue;
             }
-            let room =
-                self.files.readahead_window.permits.clone().try_acquire_many_owned(PIECE_BYTES as u32).ok();
+            let room = self.files.readahead_window.permits.try_acquire_owned(PIECE_BYTES as usize);
             if room.is_none() && number >= granted {
                 return;
             }
@@ -270,7 +270,7 @@ impl Client {
             ahead.slots.insert(number, Slot::new(outcome, moment.version, len, room));
             add(&self.rpc().metrics.readahead_pieces, 1);
             let (files, stack) = (self.files.clone(), plan.stack.clone());
-            self.runtime().spawn(async move {
+            self.runtime().spawn(Requester::current().scope(async move {
                 tokio::select! {
                     read = files.rpc.read_piece(&stack, piece) => {
                         files.readahead_window.note_completed(read.as_ref().map_or(0, Bytes::len) as u64);
@@ -279,7 +279,7 @@ impl Client {
                     // The reader has gone elsewhere.
                     () = done.closed() => {}
                 }
-            });
+            }));
         }
     }
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::watch;
+use wire::fair::Requester;
 use wire::id::Ino;
 use wire::meta::{Attr, FileVersions, FsReply, FsRequest, MAX_INLINE_BATCH};
 
@@ -88,18 +89,18 @@ impl Client {
         let (inline, on_bricks): (Vec<Prefetch>, Vec<Prefetch>) = fetches.partition(|(attr, _)| attr.kept);
         add(&self.rpc().metrics.readahead_files, (inline.len() + on_bricks.len()) as u64);
         if !inline.is_empty() {
-            self.runtime().spawn(read_inline(self.namespace().clone(), inline));
+            self.runtime().spawn(Requester::current().scope(read_inline(self.namespace().clone(), inline)));
         }
         for (attr, fetch) in on_bricks {
             let (rpc, stack) = (self.rpc().clone(), Stack::of(attr.ino, &attr, &[], Validity::Unconfirmed));
             let Some(piece) = attr.layout.pieces(0, attr.size, FIRST_BYTES as u32).next() else { continue };
-            self.runtime().spawn(async move {
+            self.runtime().spawn(Requester::current().scope(async move {
                 let read = tokio::select! {
                     read = rpc.read_piece(&stack, piece) => read,
                     () = fetch.abandoned() => return,
                 };
                 fetch.finish(read.map(|bytes| padded(&attr, bytes)));
-            });
+            }));
         }
     }
 }
