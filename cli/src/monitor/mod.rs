@@ -2,6 +2,7 @@
 
 pub(crate) mod alert;
 pub(crate) mod health;
+mod load;
 pub(crate) mod metric;
 pub mod serve;
 
@@ -9,7 +10,8 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use clap::Args;
-use dashboard::observation::ReadStorage;
+use dashboard::observation::{ReadLoad, ReadStorage};
+use tokio::runtime::Runtime;
 
 use crate::admin::status::observed;
 use crate::connect::connection::{self, Admin, ClusterOptions};
@@ -44,17 +46,28 @@ impl StorageOptions {
         Ok(self)
     }
 
-    /// `None` without a credential. The function must not run on an asynchronous thread.
+    /// `None` without a credential.
     ///
     /// # Errors
     /// The credential cannot be used.
-    fn reader(self) -> Result<Option<ReadStorage>> {
+    fn connect(self) -> Result<Option<(Runtime, Admin)>> {
         if self.cred.is_none() && self.data.is_none() {
             return Ok(None);
         }
         let runtime = connection::runtime()?;
         let options = ClusterOptions { data: self.data, cred: self.cred, join: self.join, json: false };
         let admin = runtime.block_on(async { Admin::of(&options) })?;
+        Ok(Some((runtime, admin)))
+    }
+
+    /// `None` without a credential. The function must not run on an asynchronous thread.
+    fn reader(self) -> Result<Option<ReadStorage>> {
+        let Some((runtime, admin)) = self.connect()? else { return Ok(None) };
         Ok(Some(Box::new(move || Ok(runtime.block_on(observed::read(&admin))))))
+    }
+
+    /// Like [`Self::reader`], for the load.
+    fn load_reader(self) -> Result<Option<ReadLoad>> {
+        Ok(self.connect()?.map(|(runtime, admin)| load::reader(runtime, admin)))
     }
 }

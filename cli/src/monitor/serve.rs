@@ -86,8 +86,9 @@ pub fn run(options: Options) -> Result<ExitCode> {
         alerts: options.alerts.as_deref().map(absolute).transpose()?,
         is_single_host: options.inherit,
     };
-    let observer =
-        Arc::new(Observer::start(&options.root, options.storage.reader()?).context("cannot start threads")?);
+    let load = options.storage.clone().load_reader()?;
+    let storage = options.storage.reader()?;
+    let observer = Arc::new(Observer::start(&options.root, storage, load).context("cannot start threads")?);
     let alerts = Alerts::start(observer.clone(), installation)?;
     lifecycle::run(async {
         let mut stop = StopSignals::new()?;

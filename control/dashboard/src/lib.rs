@@ -6,7 +6,7 @@
 //!                 └──────────> pages
 //! ```
 //!
-//! This crate knows no storage protocol. The program passes in a function that returns a [`storage::Storage`].
+//! This crate knows no storage protocol. The program passes in functions that return a [`storage::Storage`] and a [`load::Load`].
 //!
 //! 1. Only a [`probe`] thread or a bounded worker touches the mount, so a mount that hangs holds up no page and no alert.
 //! 2. Rules, silences and the state of alerts are on a local disk.
@@ -17,6 +17,7 @@ pub mod checks;
 pub mod finding;
 pub mod format;
 pub mod http;
+pub mod load;
 pub mod nagios;
 pub mod observation;
 pub mod probe;

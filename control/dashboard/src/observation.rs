@@ -8,13 +8,19 @@ use monitor::usage::{Follower, Usage};
 use queue::masters::Status as Masters;
 use vm::image::Image;
 
+use crate::load::Load;
 use crate::probe::{Probe, Seen};
 use crate::storage::Storage;
 
 /// The pauses between two reads of what alerts depend on, of the larger lists, and of what changes slowly.
 const FAST: Duration = Duration::from_secs(2);
-const MEDIUM: Duration = Duration::from_secs(4);
+const MEDIUM: Duration = Duration::from_secs(3);
 const SLOW: Duration = Duration::from_secs(10);
+/// A mount reports every 2 s, and the first page loads every second. With this pause, a busy job is shown within 5 s.
+const LOAD_PAUSE: Duration = Duration::from_secs(1);
+
+/// Asks the leader for the load. It must return within a few seconds.
+pub type ReadLoad = Box<dyn FnMut() -> Result<Load, String> + Send>;
 
 /// Asks the namespace. It must return within a few seconds.
 pub type ReadStorage = Box<dyn FnMut() -> Result<Storage, String> + Send>;
@@ -44,6 +50,8 @@ pub struct PublicImage {
 pub struct Observation {
     /// Empty without a credential.
     pub storage: Seen<Storage>,
+    /// Empty without a credential.
+    pub load: Seen<Load>,
     /// Fails if the mount does.
     pub mount: Seen<Space>,
     /// The masters.
@@ -93,6 +101,7 @@ pub struct Observer {
     /// The control directory.
     pub root: PathBuf,
     storage: Option<Probe<Storage>>,
+    load: Option<Probe<Load>>,
     mount: Probe<Space>,
     masters: Probe<Masters>,
     scheduler: Probe<Overview>,
@@ -105,7 +114,7 @@ pub struct Observer {
 impl Observer {
     /// # Errors
     /// The process can have no more threads.
-    pub fn start(root: &Path, storage: Option<ReadStorage>) -> std::io::Result<Observer> {
+    pub fn start(root: &Path, storage: Option<ReadStorage>, load: Option<ReadLoad>) -> std::io::Result<Observer> {
         fn probe<T: Send + Sync + 'static, E: ToString>(
             (name, period): (&str, Duration),
             root: &Path,
@@ -118,6 +127,7 @@ impl Observer {
         Ok(Observer {
             root: root.to_owned(),
             storage: storage.map(|read| Probe::start("storage", FAST, with_last_data(read))).transpose()?,
+            load: load.map(|read| Probe::start("load", LOAD_PAUSE, read)).transpose()?,
             mount: probe(("mount", FAST), root, read_mount)?,
             masters: probe(("masters", FAST), root, queue::masters::status)?,
             scheduler: probe(("scheduler", MEDIUM), root, Overview::load)?,
@@ -139,6 +149,7 @@ impl Observer {
     pub fn observe(&self) -> Observation {
         Observation {
             storage: self.storage.as_ref().map(Probe::seen).unwrap_or_default(),
+            load: self.load.as_ref().map(Probe::seen).unwrap_or_default(),
             mount: self.mount.seen(),
             masters: self.masters.seen(),
             scheduler: self.scheduler.seen(),

@@ -3,7 +3,7 @@
 use monitor::summary::Counts;
 use queue::view::HostState;
 
-use super::{Context, Topic, charts, disk_servers, problems, queue_link};
+use super::{Context, Topic, charts, disk_servers, load, problems, queue_link};
 use crate::format::bytes;
 use crate::web::page::{Block, Page, Text, row};
 
@@ -85,6 +85,7 @@ fn scheduler(context: &Context, page: &mut Page) {
 pub(in crate::web) fn page(context: &Context) -> Page {
     let mut page = Page::new("Cluster", "Cluster");
     page.blocks = problems::blocks(context);
+    load::add(context, &mut page);
     page.heading(Text::link("All hosts", "/hosts"));
     page.blocks.push(Block::Tiles(tiles(context)));
     let topics = [Topic::Jobs, Topic::Load, Topic::Cpu, Topic::Space];

@@ -4,6 +4,7 @@ pub(super) mod alerts;
 pub(super) mod cluster;
 pub(super) mod hosts;
 pub(super) mod jobs;
+mod load;
 pub(super) mod machines;
 mod problems;
 pub(super) mod storage;

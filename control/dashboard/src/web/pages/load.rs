@@ -1,0 +1,76 @@
+//! The filesystem's throughput and latency, and its largest consumers.
+
+use super::{Context, UNKNOWN};
+use crate::format::quantity;
+use crate::load::{Consumer, Rates, Workload};
+use crate::web::page::{Block, Page, Text, row, url};
+
+fn throughput(bytes: u64) -> Text {
+    quantity(bytes as f64, "B/s").into()
+}
+
+fn latency(rates: &Rates) -> Text {
+    match rates.latency_us {
+        None => "no calls".into(),
+        Some(micros @ ..1000) => format!("{micros} µs").into(),
+        Some(micros) => quantity(micros as f64 / 1000.0, "ms").into(),
+    }
+}
+
+/// A link if the scheduler knows the job or VM. A client can report any name.
+fn name(context: &Context, workload: &Workload) -> Text {
+    match workload {
+        Workload::Job(id) => {
+            let mut jobs = context.seen.scheduler.any().into_iter().flat_map(|overview| &overview.jobs);
+            match jobs.find(|job| job.id == *id) {
+                Some(job) => Text::link(format!("job {id} {}", job.name), format!("/jobs/{id}")),
+                None => format!("job {id}").into(),
+            }
+        }
+        Workload::Vm(name) => {
+            let is_known = context.seen.vms.any().into_iter().flatten().any(|vm| vm.name == *name);
+            Text { href: is_known.then(|| format!("/vms/{name}")), ..format!("VM {name}").into() }
+        }
+        Workload::Other => "outside jobs and VMs".into(),
+    }
+}
+
+/// Adds the tiles and the table. Old rates are not shown.
+pub(super) fn add(context: &Context, page: &mut Page) {
+    page.heading(Text::link("Filesystem", "/storage"));
+    let Some(load) = context.seen.load.current() else {
+        let note = match &context.seen.load.problem {
+            Some(why) => format!("The load cannot be read: {why}."),
+            None if context.watches_storage => UNKNOWN.to_owned(),
+            None => "Start the dashboard with --cred FILE to see the load.".to_owned(),
+        };
+        page.blocks.push(Block::Note(note.into()));
+        return;
+    };
+    page.blocks.push(Block::Tiles(vec![
+        ("Read", throughput(load.total.read_bytes)),
+        ("Written", throughput(load.total.written_bytes)),
+        ("Metadata operations", format!("{}/s", load.total.metadata_ops).into()),
+        ("Flushes", format!("{}/s", load.total.flushes).into()),
+        ("Mean latency", latency(&load.total)),
+    ]));
+    let line = |Consumer { workload, user, host, share, rates }: &Consumer| {
+        row![
+            name(context, workload),
+            Text::link(user, url("/jobs", &[("user", user.as_str())])),
+            context.host(host),
+            Text::with_meter(format!("{share} %"), *share, 100),
+            throughput(rates.read_bytes),
+            throughput(rates.written_bytes),
+            format!("{}/s", rates.metadata_ops),
+            format!("{}/s", rates.flushes),
+            latency(rates)
+        ]
+    };
+    page.heading("Largest consumers");
+    page.table(
+        &["Name", "User", "Host", "Share", "Read", "Written", "Metadata", "Flushes", "Latency"],
+        load.consumers.iter().map(line),
+        "No program uses the filesystem.",
+    );
+}
