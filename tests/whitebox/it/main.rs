@@ -8,3 +8,4 @@ mod hosts_leaders;
 mod layers;
 mod mixed_versions;
 mod repair;
+mod screenshots;
