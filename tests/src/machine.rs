@@ -189,6 +189,8 @@ impl Machine {
     fn stop_service(&mut self, unit: &str) -> Result<()> {
         let mut service = self.services.remove(unit).context("it does not run")?;
         service.signal(Signal::TERM)?;
+        // As systemd does, so that a stopped process gets the signal.
+        service.signal(Signal::CONT)?;
         // A server that was removed from the cluster ends by itself, with 78.
         let code = service.ended_with()?;
         ensure!([0, 78].contains(&code), "{unit} ended with exit code {code} after SIGTERM");

@@ -1,4 +1,4 @@
-//! The dashboard in a browser. `BRICKYARD_SCREENSHOTS=DIR` saves each page at two widths.
+//! The dashboard in a browser.
 
 use anyhow::{Result, ensure};
 use brickyard_tests::browser::Browser;
@@ -55,18 +55,19 @@ fn visit_all(browser: &Browser<'_>, disk_server: &str) -> Result<()> {
         "Jobs running 3",
         "Jobs waiting 4",
         "Bricks up 1 of 2",
-        "is down",
+        "The cluster needs attention: 1 problem",
+        "systemctl start --all 'brickyard-brick@*'",
         "node0 (active)",
         "Disk servers",
     ])?;
     until_legend(browser, "cluster", "Jobs", "running 3 waiting 4 subordinate 1")?;
     until_legend(browser, "cluster", "Free space", "iB")?;
+    until_legend(browser, "disk-servers", "Network", "B/s")?;
+    browser.follow("idle.q", "Queue idle.q")?;
     until_legend(browser, "queue:idle.q", "Jobs", "running 1 waiting 1 subordinate 0")?;
-    ["masters", "disk-servers"]
-        .iter()
-        .try_for_each(|source| until_legend(browser, source, "Memory", "iB all"))?;
+    browser.follow("Cluster", "Cluster")?;
 
-    browser.follow("Queue main.q", "Queue main.q")?;
+    browser.follow("main.q", "Queue main.q")?;
     browser.until_shown(&[
         "Hosts 2",
         "Slots used 3 of 6",
@@ -151,11 +152,6 @@ fn check_layout(browser: &Browser<'_>) -> Result<()> {
         wait::until_true("the charts are drawn", LIMIT, || {
             Ok(browser.eval("document.querySelector('.plot:empty') === null")? == true)
         })?;
-        if let Some(dir) = std::env::var_os("BRICKYARD_SCREENSHOTS") {
-            browser.screenshot(
-                &std::path::Path::new(&dir).join(format!("{width}-{}.png", page.replace('/', "-"))),
-            )?;
-        }
         let found = browser.eval("[document.documentElement.scrollWidth, document.scripts.length]")?;
         ensure!(
             found == serde_json::json!([width, 2]),

@@ -38,6 +38,7 @@ mod hosts_delegations;
 mod hosts_disks;
 mod hosts_failover;
 mod hosts_faults;
+mod hosts_first_page;
 mod hosts_guard;
 mod hosts_handover;
 mod hosts_hardware;
