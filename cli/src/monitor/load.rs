@@ -49,7 +49,13 @@ fn observed(cluster: &ClusterLoad) -> Load {
         let host = busiest_hosts.remove(&key).unwrap_or_default();
         let (uid, workload) = key;
         let share = 100.0 * counts.weight() as f64 / cluster.total.weight().max(counts.weight()) as f64;
-        Consumer { workload, user: files::users::label(uid), host, share: share.round() as u64, rates: rates(&counts) }
+        Consumer {
+            workload,
+            user: files::users::label(uid),
+            host,
+            share: share.round() as u64,
+            rates: rates(&counts),
+        }
     };
     let consumers = load::busiest(sums, CONSUMERS_MAX).into_iter().map(consumer).collect();
     Load { total: rates(&cluster.total), consumers }
@@ -70,7 +76,9 @@ pub(super) fn reader(runtime: Runtime, admin: Admin) -> ReadLoad {
     let mut is_finalized = false;
     Box::new(move || {
         let asked = runtime.block_on(async {
-            tokio::time::timeout(ANSWER_LIMIT, ask(&admin, &mut is_finalized)).await.context("no leader answers")?
+            tokio::time::timeout(ANSWER_LIMIT, ask(&admin, &mut is_finalized))
+                .await
+                .context("no leader answers")?
         });
         asked.map(|cluster| observed(&cluster)).map_err(|error| one_line(&error))
     })
@@ -90,7 +98,8 @@ mod tests {
         };
         let consumers = vec![row(1, 1, "a", 40), row(2, 1, "b", 35), row(2, 2, "c", 25)];
         let shown = observed(&ClusterLoad { total: counts(100), consumers, ..ClusterLoad::default() });
-        let shown = Vec::from_iter(shown.consumers.into_iter().map(|one| (one.workload, one.host, one.share)));
+        let shown =
+            Vec::from_iter(shown.consumers.into_iter().map(|one| (one.workload, one.host, one.share)));
         assert_eq!(shown, [(Workload::Job(2), "b".to_owned(), 60), (Workload::Job(1), "a".to_owned(), 40)]);
     }
 }

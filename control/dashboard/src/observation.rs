@@ -114,7 +114,11 @@ pub struct Observer {
 impl Observer {
     /// # Errors
     /// The process can have no more threads.
-    pub fn start(root: &Path, storage: Option<ReadStorage>, load: Option<ReadLoad>) -> std::io::Result<Observer> {
+    pub fn start(
+        root: &Path,
+        storage: Option<ReadStorage>,
+        load: Option<ReadLoad>,
+    ) -> std::io::Result<Observer> {
         fn probe<T: Send + Sync + 'static, E: ToString>(
             (name, period): (&str, Duration),
             root: &Path,

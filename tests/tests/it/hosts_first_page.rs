@@ -31,8 +31,9 @@ severity = 'critical'
 
 /// The jobs of the queue fail in their prolog while the file `broken` exists.
 fn create_queue(node: &Node) -> Result<()> {
-    let queue =
-        format!("[[queue]]\nname = 'main.q'\nhosts = ['node*']\nslots = 12\nprolog = 'test ! -e {WORK}/broken'\n");
+    let queue = format!(
+        "[[queue]]\nname = 'main.q'\nhosts = ['node*']\nslots = 12\nprolog = 'test ! -e {WORK}/broken'\n"
+    );
     node.write(&format!("{ROOT}/config/queues.toml"), &queue)?;
     node.until("brickyard qstat -g c", "main.q").map(drop)
 }
@@ -116,7 +117,8 @@ fn names_stay_text(Desk { browser, node }: &Desk<'_>) -> Result<()> {
     browser.until_shown(&["Largest consumers", "<script>busy root", "Mean latency"])?;
     ensure!(browser.eval("getSelection().toString().trim()")? == "brickyard metric list");
     ensure!(browser.eval("document.querySelectorAll('main script, main img').length")? == 0);
-    let titles = "[...document.querySelectorAll('figcaption')].map(caption => caption.firstChild.data.trim())";
+    let titles =
+        "[...document.querySelectorAll('figcaption')].map(caption => caption.firstChild.data.trim())";
     ensure!(browser.eval(titles)? == json!(["Jobs", "Load", "CPU", "Free space"]));
     let console = browser.console()?;
     ensure!(console.is_empty(), "{console:#?}");
