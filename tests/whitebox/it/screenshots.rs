@@ -22,9 +22,9 @@ fn populate(node: &Node) -> Result<()> {
         brickyard volume create home
         brickyard quota set home --size 1G
         brickyard snapshot create home first
-        echo 'while :; do touch home/part-$(seq -s \" home/part-\" 50); rm home/part-*; sleep 0.2; done' >unpack.sh
+        echo 'cd ../home; while :; do touch $(seq 50); rm $(seq 50); sleep 0.2; done' >unpack.sh
         echo 'while :; do dd if=input of=output bs=1M count=8 conv=fsync status=none; sleep 1; done' >simulate.sh")?;
-    node.sh(&as_user("nobody", "brickyard qsub -cwd -N unpack unpack.sh"))?;
+    node.sh(&as_user("nobody", "brickyard qsub -cwd -N unpack ../unpack.sh"))?;
     node.sh("brickyard qsub -cwd -N simulate simulate.sh
         brickyard qsub -cwd -b y -N report -hold_jid 3 true
         brickyard vm run blank --memory 64M --name guest
