@@ -88,7 +88,7 @@ impl Dashboard {
     async fn refuse_visitors(&self) -> std::io::Result<Infallible> {
         self.listener.set_nonblocking(true)?;
         let listener = tokio::net::TcpListener::from_std(self.listener.try_clone()?)?;
-        match dashboard::http::serve(&listener, dashboard::http::unavailable(UNAVAILABLE)).await {}
+        match dashboard::http::serve(&listener, None, dashboard::http::unavailable(UNAVAILABLE)).await {}
     }
 
     /// Stops the dashboard before the cluster, so that the shutdown raises no alert.

@@ -168,6 +168,14 @@ impl Admin {
         }
     }
 
+    /// Sends a query about the filesystem to the leader.
+    pub(crate) async fn fs(&self, request: FsRequest) -> Result<FsReply> {
+        match self.namespace(MetaRequest::Fs(request)).await? {
+            MetaReply::Fs(reply) => Ok(reply),
+            other => Err(unexpected(&other)),
+        }
+    }
+
     /// The cluster map.
     ///
     /// # Errors

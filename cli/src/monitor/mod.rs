@@ -5,13 +5,16 @@ pub(crate) mod health;
 mod load;
 pub(crate) mod metric;
 pub mod serve;
+mod volumes;
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use clap::Args;
 use dashboard::observation::{ReadLoad, ReadStorage};
-use tokio::runtime::Runtime;
+use dashboard::volumes::ReadVolumes;
+use tokio::runtime::{Handle, Runtime};
 
 use crate::admin::status::observed;
 use crate::connect::connection::{self, Admin, ClusterOptions};
@@ -47,15 +50,33 @@ impl StorageOptions {
     }
 
     /// `None` without a credential.
+    fn cluster(self) -> Option<ClusterOptions> {
+        let has_credential = self.cred.is_some() || self.data.is_some();
+        has_credential.then_some(ClusterOptions {
+            data: self.data,
+            cred: self.cred,
+            join: self.join,
+            json: false,
+        })
+    }
+
+    /// `None` without a credential. The reader uses the current runtime.
+    ///
+    /// # Errors
+    /// The credential cannot be used.
+    fn volume_reader(self) -> Result<Option<Arc<dyn ReadVolumes>>> {
+        let Some(options) = self.cluster() else { return Ok(None) };
+        let reader = volumes::Reader { admin: Admin::of(&options)?, runtime: Handle::current() };
+        Ok(Some(Arc::new(reader)))
+    }
+
+    /// `None` without a credential.
     ///
     /// # Errors
     /// The credential cannot be used.
     fn connect(self) -> Result<Option<(Runtime, Admin)>> {
-        if self.cred.is_none() && self.data.is_none() {
-            return Ok(None);
-        }
+        let Some(options) = self.cluster() else { return Ok(None) };
         let runtime = connection::runtime()?;
-        let options = ClusterOptions { data: self.data, cred: self.cred, join: self.join, json: false };
         let admin = runtime.block_on(async { Admin::of(&options) })?;
         Ok(Some((runtime, admin)))
     }

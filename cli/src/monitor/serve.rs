@@ -11,6 +11,7 @@ use clap::Args;
 use dashboard::alerts::Alerts;
 use dashboard::observation::Observer;
 use dashboard::remedy::Installation;
+use dashboard::tls::Tls;
 use dashboard::web::{self, Passwords};
 use rustix::process::Signal;
 
@@ -36,6 +37,12 @@ pub struct Options {
     /// Password file, from `htpasswd -B`
     #[arg(long, value_name = "FILE")]
     passwords: Option<PathBuf>,
+    /// Serve HTTPS with this PEM certificate, followed by its chain; a renewed file takes effect without a restart
+    #[arg(long, value_name = "FILE", requires = "tls_key")]
+    tls_cert: Option<PathBuf>,
+    /// The certificate's private key, as unencrypted PEM
+    #[arg(long, value_name = "FILE", requires = "tls_cert")]
+    tls_key: Option<PathBuf>,
     /// Send alerts by the rules in DIR/alerts.toml; DIR is on a local disk, and is created if it does not exist
     #[arg(long, value_name = "DIR")]
     alerts: Option<PathBuf>,
@@ -73,6 +80,7 @@ pub fn run(options: Options) -> Result<ExitCode> {
     };
     let address = listener.local_addr()?;
     let passwords = passwords_for(address, options.passwords.as_deref(), "--passwords")?;
+    let tls = options.tls_cert.zip(options.tls_key).map(|(cert, key)| Tls::follow(cert, key)).transpose()?;
     if let Some(file) = options.storage.cred.as_ref().filter(|file| matches!(file.try_exists(), Ok(false))) {
         bail!(
             "{0} does not exist: copy the mount's credential there, with `cp /var/lib/brickyard/client-*.cred {0}`",
@@ -87,17 +95,19 @@ pub fn run(options: Options) -> Result<ExitCode> {
         is_single_host: options.inherit,
     };
     let load = options.storage.clone().load_reader()?;
-    let storage = options.storage.reader()?;
+    let storage = options.storage.clone().reader()?;
     let observer = Arc::new(Observer::start(&options.root, storage, load).context("cannot start threads")?);
     let alerts = Alerts::start(observer.clone(), installation)?;
     lifecycle::run(async {
         let mut stop = StopSignals::new()?;
         listener.set_nonblocking(true)?;
         let listener = tokio::net::TcpListener::from_std(listener)?;
-        lifecycle::ready(&format!("http://{address}/"))?;
+        let router = web::router(observer, alerts, passwords, options.storage.volume_reader()?);
+        let scheme = if tls.is_some() { "https" } else { "http" };
+        lifecycle::ready(&format!("{scheme}://{address}/"))?;
         tokio::select! {
             () = stop.received() => Ok(ExitCode::SUCCESS),
-            never = dashboard::http::serve(&listener, web::router(observer, alerts, passwords)) => match never {},
+            never = dashboard::http::serve(&listener, tls.as_ref(), router) => match never {},
         }
     })
 }

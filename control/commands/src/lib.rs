@@ -55,6 +55,7 @@ use files::{Error, Result};
 pub use find::mount_of_other_cluster;
 pub use slurm::COMMANDS as SLURM_COMMANDS;
 pub use slurm::import::{ImportReport, SlurmFiles, import_slurm};
+pub use slurm::report;
 use warnings::warn;
 
 /// A command's entry point. It takes the arguments behind the command's name.

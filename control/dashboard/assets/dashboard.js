@@ -10,6 +10,7 @@ const TIMEOUT_MS = 15000;
 const CHART_HEIGHT = 125;
 const COLOURS = ["#2a78c5", "#e0812c", "#3d9c5f"];
 const BINARY_STEPS = Array.from({ length: 60 }, (_, power) => 2 ** power);
+const DECIMAL_STEPS = Array.from({ length: 48 }, (_, at) => [1, 2, 5].map((digit) => Number(`${digit}e${at - 24}`))).flat();
 
 /** @type {Map<Element, uPlot>} */
 const plots = new Map();
@@ -42,6 +43,11 @@ function timeLabels(plot, ticks) {
   return ticks.map((seconds) => new Date(seconds * 1000).toLocaleString([], format));
 }
 
+/** Values without units are mostly counts, so their ticks are whole numbers. @param {number} span @returns {number[]} */
+function plainSteps(span) {
+  return DECIMAL_STEPS.filter((step) => step >= 1 || span < 1);
+}
+
 /** @param {HTMLElement} area @param {string[]} labels @returns {uPlot} */
 function createPlot(area, labels) {
   const units = () => area.dataset.units ?? "";
@@ -72,7 +78,7 @@ function createPlot(area, labels) {
         ...axis,
         size: 56,
         space: 24,
-        ...(isBytes(units()) ? { incrs: BINARY_STEPS } : {}),
+        incrs: (_plot, _axis, min, max) => (isBytes(units()) ? BINARY_STEPS : units() === "" ? plainSteps(max - min) : DECIMAL_STEPS),
         values: (_, ticks) => ticks.map((tick) => quantity(tick, isBytes(units()) ? "B" : units() === "%" ? "%" : "")),
       },
     ],

@@ -31,6 +31,32 @@ pub fn time(at_s: u64) -> String {
     .unwrap_or_default()
 }
 
+/// The name of a host's metric for people. A custom metric keeps its own.
+#[must_use]
+pub fn metric_in_words(name: &str) -> &str {
+    match name {
+        "cpu_user" => "CPU in programs",
+        "cpu_system" => "CPU in the kernel",
+        "cpu_wait" => "CPU waiting for I/O",
+        "memory_used" => "used memory",
+        "memory_total" => "installed memory",
+        "swap_used" => "used swap space",
+        "network_in" => "incoming traffic",
+        "network_out" => "outgoing traffic",
+        "disk_read" => "disk reads",
+        "disk_write" => "disk writes",
+        "disk_used" => "fullest local disk",
+        "gpus" => "GPUs",
+        "gpus_lost" => "lost GPUs",
+        "gpu_used" => "GPU use",
+        "gpu_memory_used" => "used GPU memory",
+        "gpu_memory_total" => "installed GPU memory",
+        "gpu_temperature" => "GPU temperature",
+        "gpu_power" => "GPU power",
+        other => other,
+    }
+}
+
 /// A number with its noun.
 #[must_use]
 pub fn counted(count: usize, noun: &str) -> String {
@@ -40,6 +66,13 @@ pub fn counted(count: usize, noun: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_builtin_metric_has_words() {
+        for metric in &monitor::catalog::HOST_METRICS {
+            assert!(!metric_in_words(metric.name).contains('_'), "{}", metric.name);
+        }
+    }
 
     #[test]
     fn quantities_are_short() {

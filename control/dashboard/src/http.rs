@@ -1,10 +1,11 @@
 //! The HTTP server of the dashboard and of every role's `/metrics`.
 //!
-//! 1. Slow or idle clients block no other client: each has its own task, and at the limit a new connection replaces the
-//!    oldest (`idle_connections_make_room`).
+//! 1. Slow or idle clients block no other client: each has its own task, also for its TLS handshake. At the limit a new
+//!    connection replaces the oldest (`idle_connections_make_room`).
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
+use std::io;
 use std::time::Duration;
 
 use axum::Router;
@@ -14,19 +15,42 @@ use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use prometheus::proto::MetricFamily;
-use tokio::net::TcpListener;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
+use tokio_rustls::TlsAcceptor;
+
+use crate::tls::Tls;
 
 const CONNECTIONS_MAX: usize = 128;
-/// How long a client may take for the head of its next request.
+/// How long a client may take for its TLS handshake, and for the head of its next request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(15);
 const HEADER_BYTES_MAX: usize = 32 << 10;
 /// The pause after a failed `accept`, such as for lack of descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
 
+async fn answer<S>(stream: S, router: Router) -> io::Result<()>
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let connection = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEADER_TIMEOUT)
+        .max_buf_size(HEADER_BYTES_MAX)
+        .half_close(true)
+        .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
+    connection.await.map_err(io::Error::other)
+}
+
+async fn connect(stream: TcpStream, tls: Option<TlsAcceptor>, router: Router) -> io::Result<()> {
+    let Some(tls) = tls else { return answer(stream, router).await };
+    let stream = tokio::time::timeout(HEADER_TIMEOUT, tls.accept(stream)).await??;
+    answer(stream, router).await
+}
+
 /// Serves until the future is dropped.
-pub async fn serve(listener: &TcpListener, router: Router) -> Infallible {
+pub async fn serve(listener: &TcpListener, tls: Option<&Tls>, router: Router) -> Infallible {
     let (mut tasks, mut open) = (JoinSet::new(), VecDeque::<AbortHandle>::new());
     loop {
         let (stream, from) = match listener.accept().await {
@@ -42,12 +66,7 @@ pub async fn serve(listener: &TcpListener, router: Router) -> Infallible {
         if open.len() >= CONNECTIONS_MAX {
             open.pop_front().inspect(AbortHandle::abort);
         }
-        let connection = http1::Builder::new()
-            .timer(TokioTimer::new())
-            .header_read_timeout(HEADER_TIMEOUT)
-            .max_buf_size(HEADER_BYTES_MAX)
-            .half_close(true)
-            .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router.clone()));
+        let connection = connect(stream, tls.map(Tls::acceptor), router.clone());
         open.push_back(tasks.spawn(async move {
             if let Err(error) = connection.await {
                 tracing::debug!(%from, %error, "an HTTP connection has failed");
@@ -102,6 +121,7 @@ pub async fn serve_metrics(
     let elsewhere = async || (StatusCode::NOT_FOUND, "there is only /metrics\n");
     let mut server = std::pin::pin!(serve(
         listener,
+        None,
         Router::new().route("/metrics", axum::routing::get(scrape)).fallback(elsewhere)
     ));
     loop {
@@ -118,7 +138,6 @@ pub async fn serve_metrics(
 #[allow(clippy::unwrap_used)]
 mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    use tokio::net::TcpStream;
 
     use super::*;
 

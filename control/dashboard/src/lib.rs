@@ -24,6 +24,8 @@ pub mod probe;
 pub mod remedy;
 pub mod rules;
 pub mod storage;
+pub mod tls;
+pub mod volumes;
 pub mod web;
 mod webhook;
 

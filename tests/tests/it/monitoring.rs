@@ -1,13 +1,132 @@
-//! The dashboard of `brickyard up`, its passwords, custom metrics of users, and the misuse of `health`.
+//! The dashboard of `brickyard up`, its pages, passwords and TLS, custom metrics of users, and the misuse of `health`.
 
 use anyhow::{Result, ensure};
-use brickyard_tests::Run;
 use brickyard_tests::cluster::binary;
-use brickyard_tests::fleet::ROOT;
+use brickyard_tests::fleet::{LIMIT, Node, ROOT, WORK};
 use brickyard_tests::guests::{BLANK, Single, as_user};
+use brickyard_tests::{Run, wait};
+use rustix::process::Signal;
 
 /// The user `ann` with the password `secret`.
-const PASSWORDS: &str = "# users\r\nann:$2b$04$abcdefghijklmnopqrstuu2r9OfJnfCsdneAXAGHnS4UpFFP8WIrW\r\n";
+pub(crate) const PASSWORDS: &str =
+    "# users\r\nann:$2b$04$abcdefghijklmnopqrstuu2r9OfJnfCsdneAXAGHnS4UpFFP8WIrW\r\n";
+
+/// Waits until a page has all these texts, and returns its text. That has no tags, so markup that a user's name has
+/// added is missing from it. Escaped angle brackets are restored.
+fn until_text(node: &Node, url: &str, texts: &[&str]) -> Result<String> {
+    let script = format!(
+        r"curl -s -m 20 '{url}' | sed -E 's/<[^>]*>/ /g; s/&(lt|#60);/</g; s/&(gt|#62);/>/g' | tr -s ' \n' ' '"
+    );
+    let mut page = String::new();
+    for text in texts {
+        page = node.until(&script, text)?;
+    }
+    Ok(page)
+}
+
+fn check_job_pages(node: &Node) -> Result<()> {
+    let submit = |args: &str| node.sh(&format!("SECRET=hidden-value brickyard sbatch --parsable {args}"));
+    let failed = submit("-J '<b>x' --mem 100M --wrap 'exit 3 # hidden-script'")?;
+    let held = submit("-H --wrap true")?;
+    let array =
+        submit("-a 1-4%1 --wrap 'case $SLURM_ARRAY_TASK_ID in 1) ;; 2) exit 5;; *) sleep 900;; esac'")?;
+    let [failed, held, array] = [&failed, &held, &array].map(|number| number.trim());
+    node.until("brickyard squeue -h -t R", &format!("{array}_3"))?;
+    let job = |name: &str, texts: &[&str]| until_text(node, &format!("127.0.0.1:7080/jobs/{name}"), texts);
+    let page =
+        job(failed, &["State failed", "It exited with status 3", "Name <b>x", "Requested memory 100 MiB"])?;
+    ensure!(!page.contains("hidden-"), "{page}");
+    job(held, &["State held", "Why it waits", "held by the user"])?;
+    job(&format!("{array}.3"), &["State running", "Hosts single", "CPU time"])?;
+    job(array, &["completed 1 failed 1 running 1 waiting 1", "It exited with status 5", "Why it waits"])?;
+    let ended = "127.0.0.1:7080/jobs?state=ended";
+    until_text(
+        node,
+        ended,
+        &[&format!("{failed} <b>x root failed"), &format!("{array}.1 wrap root completed")],
+    )?;
+    node.until(&format!("curl -s '{ended}'"), &format!("href=\"/jobs/{array}.2\""))?;
+    until_text(node, &format!("{ended}&user=nobody"), &["No job has ended."])?;
+    for name in ["999", "0", "x", "1.", "99999999999999999999", &format!("{array}.5")] {
+        let status =
+            node.sh(&format!("curl -s -o /dev/null -w '%{{http_code}}' 127.0.0.1:7080/jobs/{name}"))?;
+        ensure!(status == "404", "{name}: {status}");
+    }
+    node.sh(&format!("brickyard scancel {held} {array}")).map(drop)
+}
+
+fn check_volume_pages(node: &Node) -> Result<()> {
+    node.sh("touch b; chown nobody b; sync b .")?;
+    node.sh(
+        "mkdir '<i>v'; brickyard volume create '<i>v'; touch '<i>v/a'; brickyard quota set '<i>v' --files 9",
+    )?;
+    node.sh("brickyard snapshot create '<i>v' first")?;
+    node.sh("brickyard quota set . --each-user --files 70")?;
+    let page = until_text(node, "127.0.0.1:7080/volumes", &["Only root may list quotas"])?;
+    ensure!(!page.contains("<i>v"), "{page}");
+    node.write("/srv/users", PASSWORDS)?;
+    let options = "--data /srv/brickyard --listen 127.0.0.1:7081 --passwords /srv/users";
+    let mut dashboard = node.machine.process(&format!("dashboard --root {ROOT} {options}"));
+    dashboard.start()?;
+    let site = "http://ann:secret@127.0.0.1:7081/volumes";
+    until_text(node, site, &["/work/<i>v ready 1 off", "/work/<i>v 0 B 1 of 9", "nobody 0 B 1 of 70"])?;
+    let root = node.sh(&format!("stat -c %i '{WORK}/<i>v'"))?;
+    until_text(node, &format!("{site}/{}", root.trim()), &["Volume /work/<i>v", "first 20", "root manual"])?;
+    until_text(node, &format!("{site}/987654321"), &["There is no such volume."])?;
+    dashboard.stop()
+}
+
+#[test]
+fn jobs_volumes_and_quotas_have_pages() -> Result<()> {
+    let single = Single::start()?;
+    check_job_pages(&single.node)?;
+    check_volume_pages(&single.node)?;
+    single.node.mount.signal(Signal::STOP)?;
+    let page = single.node.machine.run("curl").args(["-s", "-m", "30", "127.0.0.1:7080/jobs/777"]).ok();
+    single.node.mount.signal(Signal::CONT)?;
+    ensure!(page?.text().contains("The job cannot be read: no answer"));
+    Ok(())
+}
+
+#[test]
+fn tls_is_served_and_a_renewed_certificate_takes_effect() -> Result<()> {
+    let single = Single::start()?;
+    let node = &single.node;
+    node.sh("cd /srv; for name in old new; do openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes \
+             -keyout $name.key -out $name.crt -days 2 -subj /CN=$name -addext subjectAltName=IP:127.0.0.1; done
+             cp old.crt used.crt; cp old.key used.key")?;
+    let command = |cert: &str, key: &str| {
+        format!("dashboard --root {ROOT} --listen 127.0.0.1:7443 --tls-cert /srv/{cert} --tls-key /srv/{key}")
+    };
+    for (cert, key, said) in [
+        ("none.crt", "old.key", "/srv/none.crt"),
+        ("old.key", "old.key", "/srv/old.key: it has no certificate"),
+        ("old.crt", "old.crt", "/srv/old.crt: it has no unencrypted private key"),
+        ("old.crt", "new.key", "the key belongs to another certificate"),
+    ] {
+        let error = node.refusal(&format!("brickyard {}", command(cert, key)))?;
+        ensure!(error.contains(said), "{error}");
+    }
+    let mut dashboard = node.machine.process(&command("used.crt", "used.key"));
+    ensure!(dashboard.start()? == "ready: https://127.0.0.1:7443/");
+    let fetch = |name: &str| {
+        format!("curl -sS -m 10 --noproxy '*' --cacert /srv/{name}.crt https://127.0.0.1:7443/jobs")
+    };
+    // The first connection stops in the middle of its handshake.
+    let page =
+        node.sh(&format!(r"exec 3<>/dev/tcp/127.0.0.1/7443; printf '\026\003' >&3; {}", fetch("old")))?;
+    ensure!(page.contains("<h1>Jobs</h1>"), "{page}");
+    node.sh(&format!("! {}", fetch("new")))?;
+    node.sh("! curl -s -m 10 127.0.0.1:7443/jobs")?;
+
+    node.sh("cp /srv/new.crt /srv/used.crt")?;
+    wait::until_true("the dashboard warns", LIMIT, || Ok(dashboard.log().tail(40).contains("stays in use")))?;
+    node.sh(&fetch("old"))?;
+    node.sh("cp /srv/new.key /srv/used.key")?;
+    node.until(&fetch("new"), "<h1>Jobs</h1>")?;
+    dashboard.stop()?;
+    single.finish()
+}
 
 #[test]
 fn up_serves_a_dashboard_and_other_addresses_need_a_password() -> Result<()> {
@@ -92,7 +211,13 @@ fn vms_and_gpus_are_shown_and_their_failures_are_problems() -> Result<()> {
         "\"a\":{\"cores\":0.",
     )?;
     let page = node.until("curl -s 127.0.0.1:7080/vms", " %")?;
-    ensure!(page.matches(" MiB").count() == 2, "{page}");
+    ensure!(page.matches(" MiB").count() == 2 && page.matches("<progress").count() == 1, "{page}");
+    until_text(
+        node,
+        "127.0.0.1:7080/vms/a",
+        &["VM a", "State running", "Memory 64 MiB", "Memory of QEMU", "Owner root"],
+    )?;
+    node.until("curl -s 127.0.0.1:7080/vms/b", "There is no such VM.")?;
     node.until(
         "brickyard health vms",
         "VMS OK - 1 VM running | problems=0 vms=1 vms_running=1 vms_failed=0",

@@ -262,7 +262,7 @@ fn taken(snapshot: &SnapshotInfo) -> String {
         .map_or_else(|_| snapshot.at.secs.to_string(), |time| time.to_string())
 }
 
-fn kind(snapshot: &SnapshotInfo) -> &'static str {
+pub(crate) fn kind(snapshot: &SnapshotInfo) -> &'static str {
     match snapshot.kind {
         SnapshotKind::Manual => "manual",
         SnapshotKind::Temporary => "temporary",
@@ -270,7 +270,7 @@ fn kind(snapshot: &SnapshotInfo) -> &'static str {
     }
 }
 
-fn holds(snapshot: &SnapshotInfo) -> Vec<String> {
+pub(crate) fn holds(snapshot: &SnapshotInfo) -> Vec<String> {
     snapshot.holds.iter().map(|tag| show::path(tag.as_bytes())).collect()
 }
 

@@ -11,6 +11,7 @@ mod control;
 pub(crate) mod import;
 mod job_ref;
 mod listing;
+pub mod report;
 mod reservations;
 mod sacct;
 mod salloc;

@@ -5,11 +5,11 @@ use std::ffi::OsString;
 use std::io::Write;
 use std::process::ExitCode;
 
-use plan::accounting::Entry;
 use plan::slurm::State;
 use queue::accounting::Wanted;
 
 use super::listing::Arguments;
+use super::listing::efficiency::Efficiency;
 use super::listing::forms::{Units, long_duration};
 use super::listing::jobs::{JobRow, Listing, Selection, Stage};
 use super::listing::steps::StepReader;
@@ -73,22 +73,14 @@ fn write_job(out: &mut Output, row: &JobRow<'_>) -> Result<(), Failure> {
     Ok(())
 }
 
-fn write_usage(out: &mut Output, row: &JobRow<'_>, reader: &mut StepReader) -> Result<(), Failure> {
-    let usage = reader.usage_of(row)?;
-    let steps = reader.of(row)?;
-    // While a job runs, the reports of its steps can be newer than those of its hosts.
-    let of_steps_ms = steps.iter().map(|step| step.cpu_ms()).fold(0, u64::saturating_add);
-    let cpu_s = usage.user_ms.saturating_add(usage.system_ms).max(of_steps_ms).saturating_add(500) / 1000;
-    let core_s = row.elapsed_s().saturating_mul(row.cpus.into());
+fn write_usage(out: &mut Output, row: &JobRow<'_>, usage: &Efficiency) -> Result<(), Failure> {
+    let Efficiency { cpu_s, core_s, memory_bytes: used, requested_bytes: requested, .. } = *usage;
     writeln!(out, "CPU Utilized: {}", long_duration(cpu_s))?;
     writeln!(out, "CPU Efficiency: {} of {} core-walltime", percent(cpu_s, core_s), long_duration(core_s))?;
     writeln!(out, "Job Wall-clock time: {}", long_duration(row.elapsed_s()))?;
 
-    let largest = steps.iter().max_by_key(|step| step.usage.total_rss_bytes);
-    let used = usage.total_rss_bytes.max(largest.map_or(0, |step| step.usage.max_rss_bytes));
-    let requested = row.total_memory_bytes().unwrap_or(0);
     let efficiency = format!("Memory Efficiency: {} of {}", percent(used, requested), size(requested));
-    if largest.is_some_and(|step| step.tasks == 1) {
+    if !usage.is_memory_estimated {
         writeln!(out, "Memory Utilized: {}\n{efficiency}", size(used))?;
     } else {
         let (each, is_per_host) = row.memory.unwrap_or((0, true));
@@ -99,11 +91,11 @@ fn write_usage(out: &mut Output, row: &JobRow<'_>, reader: &mut StepReader) -> R
     if row.ended_s.is_none() {
         writeln!(out, "WARNING: Efficiency statistics may be misleading for RUNNING jobs.")?;
     }
-    row.entry.map_or(Ok(()), |entry| write_filesystem(out, entry))
+    write_filesystem(out, usage)
 }
 
-fn write_filesystem(out: &mut Output, entry: &Entry) -> Result<(), Failure> {
-    let fs = entry.fs.unwrap_or_default();
+fn write_filesystem(out: &mut Output, usage: &Efficiency) -> Result<(), Failure> {
+    let fs = usage.fs.unwrap_or_default();
     if fs.operations() < SHOWN_OPERATIONS_MIN && fs.read_bytes.max(fs.written_bytes) < SHOWN_BYTES_MIN {
         return Ok(());
     }
@@ -112,7 +104,7 @@ fn write_filesystem(out: &mut Output, entry: &Entry) -> Result<(), Failure> {
     writeln!(out, "Filesystem Metadata Operations: {}", fs.metadata_ops)?;
     writeln!(out, "Filesystem Flushes: {}", fs.flushes)?;
     writeln!(out, "Filesystem Waiting Time: {}", long_duration(fs.wait_s().round() as u64))?;
-    for finding in entry.findings() {
+    for finding in &usage.findings {
         writeln!(out, "Advice: {finding}")?;
     }
     Ok(())
@@ -146,7 +138,7 @@ fn seff(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
         write_job(out, row)?;
         match row.stage {
             Stage::Pending => writeln!(out, "Efficiency not available for jobs in the PENDING state.")?,
-            _ => write_usage(out, row, &mut reader)?,
+            _ => write_usage(out, row, &Efficiency::of(row, &mut reader)?)?,
         }
     }
     Ok(())

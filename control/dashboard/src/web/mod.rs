@@ -2,7 +2,9 @@
 
 mod access;
 mod assets;
+mod cache;
 mod export;
+mod lookups;
 mod page;
 mod pages;
 mod series;
@@ -21,6 +23,7 @@ pub use access::Passwords;
 
 use crate::alerts::Alerts;
 use crate::observation::Observer;
+use crate::volumes::ReadVolumes;
 use page::Page;
 use pages::{Context, Params};
 
@@ -34,16 +37,28 @@ struct Site {
     alerts: Alerts,
     passwords: Option<Passwords>,
     histories: series::Histories,
+    lookups: lookups::Lookups,
     renderers: Arc<Semaphore>,
 }
 
 type Shared = State<Arc<Site>>;
 
 /// Without passwords, the caller must listen on the loopback only.
-pub fn router(observer: Arc<Observer>, alerts: Alerts, passwords: Option<Passwords>) -> Router {
+pub fn router(
+    observer: Arc<Observer>,
+    alerts: Alerts,
+    passwords: Option<Passwords>,
+    volumes: Option<Arc<dyn ReadVolumes>>,
+) -> Router {
     let renderers = Arc::new(Semaphore::new(RENDERERS));
-    let site =
-        Arc::new(Site { observer, alerts, passwords, histories: series::Histories::default(), renderers });
+    let site = Arc::new(Site {
+        observer,
+        alerts,
+        passwords,
+        histories: series::histories(),
+        lookups: lookups::Lookups::new(volumes),
+        renderers,
+    });
     let plain =
         |build: fn(&Context) -> Page| get(move |State(site), Query(params)| render(site, params, build));
     let named = |build: fn(&Context, &str) -> Page| -> MethodRouter<Arc<Site>> {
@@ -56,11 +71,15 @@ pub fn router(observer: Arc<Observer>, alerts: Alerts, passwords: Option<Passwor
         .route("/queues/{name}", named(pages::hosts::queue))
         .route("/hosts", plain(pages::hosts::all))
         .route("/hosts/{name}", named(pages::hosts::one))
-        .route("/jobs", plain(pages::jobs::list))
+        .route("/jobs", get(lookups::jobs))
+        .route("/jobs/{name}", get(lookups::job))
         .route("/usage", plain(pages::jobs::usage))
         .route("/storage", plain(pages::storage::page))
+        .route("/volumes", get(lookups::volumes))
+        .route("/volumes/{root}", get(lookups::volume))
         .route("/services", plain(pages::machines::services))
         .route("/vms", plain(pages::machines::vms))
+        .route("/vms/{name}", named(pages::machines::one_vm))
         .route("/images", plain(pages::machines::images))
         .route("/alerts", plain(pages::alerts::page))
         .route("/series", get(series::serve))

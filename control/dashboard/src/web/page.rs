@@ -11,12 +11,13 @@ pub(super) const RANGES: [(&str, u64); 6] = [
     ("month", 31 * 86_400),
     ("year", 365 * 86_400),
 ];
-const NAVIGATION: [(&str, &str); 9] = [
+const NAVIGATION: [(&str, &str); 10] = [
     ("Cluster", "/"),
     ("Hosts", "/hosts"),
     ("Jobs", "/jobs"),
     ("Usage", "/usage"),
     ("Storage", "/storage"),
+    ("Volumes", "/volumes"),
     ("Services", "/services"),
     ("VMs", "/vms"),
     ("Images", "/images"),
@@ -161,7 +162,7 @@ impl Page {
         });
     }
 
-    fn navigation(&self) -> [(&'static str, &'static str); 9] {
+    fn navigation(&self) -> [(&'static str, &'static str); 10] {
         NAVIGATION
     }
 

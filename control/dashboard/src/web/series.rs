@@ -1,9 +1,9 @@
 //! `/series`: the history of a row of charts, as JSON.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Json;
 use axum::extract::{Query, State};
@@ -13,20 +13,16 @@ use monitor::catalog::HOST_METRICS;
 use monitor::history::{self, History, Series, Source};
 use monitor::now_s;
 use serde::{Deserialize, Serialize};
-use tokio::sync::Semaphore;
 
 use super::Shared;
+use super::cache::Cache;
 use super::page::RANGES;
 use super::pages::{disk_servers, masters};
-use crate::lock;
 
 /// A history is served from memory for so long.
 const FRESH: Duration = Duration::from_secs(4);
-/// After this time a request gets the last history that was read.
-const PATIENCE: Duration = Duration::from_secs(3);
 /// The threads that a hanging mount can hold.
 const READERS: usize = 8;
-const CACHED_MAX: usize = 128;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 pub(super) struct Args {
@@ -45,27 +41,10 @@ struct Answer {
 }
 
 /// The histories that were read lately.
-#[derive(Debug)]
-pub(super) struct Histories {
-    cached: Mutex<BTreeMap<Args, (Instant, Arc<History>)>>,
-    readers: Arc<Semaphore>,
-}
+pub(super) type Histories = Cache<Args, History>;
 
-impl Default for Histories {
-    fn default() -> Self {
-        Histories { cached: Mutex::default(), readers: Arc::new(Semaphore::new(READERS)) }
-    }
-}
-
-impl Histories {
-    fn keep(&self, wanted: Args, history: History) {
-        let mut cached = lock(&self.cached);
-        let oldest = cached.iter().min_by_key(|(_, (at, _))| *at).map(|(wanted, _)| wanted.clone());
-        if let Some(oldest) = oldest.filter(|_| cached.len() >= CACHED_MAX) {
-            cached.remove(&oldest);
-        }
-        cached.insert(wanted, (Instant::now(), Arc::new(history)));
-    }
+pub(super) fn histories() -> Histories {
+    Cache::new(READERS, FRESH)
 }
 
 /// The history of one source, or the built-in metrics of several together.
@@ -107,28 +86,11 @@ pub(super) async fn serve(State(site): Shared, Query(wanted): Query<Args>) -> Re
         ("host", name) => vec![Source::Host(name.into())],
         _ => return (StatusCode::BAD_REQUEST, "There is no such source.\n").into_response(),
     };
-    let cached = || lock(&site.histories.cached).get(&wanted).cloned();
-    let refresh = async {
-        let turn = site.histories.readers.clone().acquire_owned().await;
-        let (site, wanted) = (site.clone(), wanted.clone());
-        let work = move || {
-            let _turn = turn;
-            read(&site.observer.root, &sources, wanted.range)
-                .map(|history| site.histories.keep(wanted, history))
-                .map_err(|error| error.to_string())
-        };
-        tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(error.to_string()))
-    };
-    let problem = match cached() {
-        Some((at, _)) if at.elapsed() < FRESH => None,
-        _ => match site.observer.observe().mount.problem {
-            None => tokio::time::timeout(PATIENCE, refresh)
-                .await
-                .unwrap_or_else(|_| Err("the mount is slow".into()))
-                .err(),
-            known => known,
-        },
-    };
-    Json(Answer { history: cached().map(|(_, history)| history).unwrap_or_default(), problem })
-        .into_response()
+    let root = site.observer.root.clone();
+    let range_s = wanted.range;
+    let outage = site.observer.observe().mount.problem;
+    let work = move || read(&root, &sources, range_s).map_err(|error| error.to_string());
+    let seen = site.histories.get(wanted, outage, work).await;
+    let history = seen.last.map(|(history, _)| history).unwrap_or_default();
+    Json(Answer { history, problem: seen.problem }).into_response()
 }

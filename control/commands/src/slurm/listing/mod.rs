@@ -4,10 +4,12 @@
 //! |---|---|
 //! | [`jobs`] | the queue and the accounting as Slurm's jobs |
 //! | [`steps`] | the script and the calls of `srun` as a job's steps |
+//! | [`efficiency`] | what a task has used of its CPUs and memory |
 //! | [`nodes`] | hosts and queues as nodes and partitions |
 //! | [`table`] | the formats of `-o` and `-O`, and sorting |
 //! | [`forms`] | durations, sizes and lists of tasks as Slurm prints them |
 
+pub(super) mod efficiency;
 pub(super) mod forms;
 pub(super) mod jobs;
 pub(super) mod nodes;

@@ -9,7 +9,7 @@ use queue::sample::Gpu;
 use queue::view::HostState;
 
 use super::{Context, Topic, UNKNOWN, charts, jobs, machines, queue_link, storage};
-use crate::format::quantity;
+use crate::format::{metric_in_words, quantity};
 use crate::web::page::{Block, Chart, Page, Text, row, url};
 
 /// The custom metrics that can be chosen for the colours.
@@ -77,7 +77,7 @@ fn map(context: &Context, overview: &Overview, (names, path): (&BTreeSet<String>
         .collect();
     let choice = |name: &str| {
         Text::link(
-            Text::styled(name, if name == metric { "chosen" } else { "" }),
+            Text::styled(metric_in_words(name), if name == metric { "chosen" } else { "" }),
             url(path, &[("metric", name)]),
         )
     };
@@ -105,7 +105,7 @@ fn map(context: &Context, overview: &Overview, (names, path): (&BTreeSet<String>
         (Text::styled(context.host(name), class), text)
     };
     let has_gpus = hosts.iter().any(|(_, host)| has_gpu_metrics(host));
-    page.heading(format!("Hosts by {metric}"));
+    page.heading(format!("Hosts by {}", metric_in_words(metric)));
     page.blocks.push(Block::Choices(
         HOST_METRICS
             .iter()

@@ -2,13 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use commands::report::{RECENT_LINES_MAX, Task};
 use files::units::duration;
 use monitor::now_s;
 use monitor::overview::{Job, Overview};
 use monitor::usage::{DAYS, Used};
 
-use super::{Context, Params, UNKNOWN};
-use crate::format::quantity;
+use super::{Context, Params, UNKNOWN, job, note_problem};
+use crate::format::{quantity, time};
+use crate::probe::Seen;
 use crate::web::page::{Block, Page, Text, row, url};
 
 /// Each waiting job costs a planning pass.
@@ -16,6 +18,24 @@ const PAGE_ROWS: usize = 50;
 pub(super) const HOST_ROWS_MAX: usize = 500;
 /// The hosts that are named for one parallel job.
 const PLACES_MAX: usize = 8;
+/// The value of the filter `state` that lists the jobs of the accounting.
+pub(in crate::web) const ENDED: &str = "ended";
+
+/// The words for the letters of `qstat`. The first match counts.
+const STATE_WORDS: [(&str, &str); 7] = [
+    ("E", "in error state"),
+    ("u", "host is down"),
+    ("d", "ending"),
+    ("sST", "suspended"),
+    ("t", "starting"),
+    ("r", "running"),
+    ("h", "held"),
+];
+
+fn state_in_words(state: &str) -> &'static str {
+    let found = STATE_WORDS.iter().find(|(letters, _)| letters.chars().any(|letter| state.contains(letter)));
+    found.map_or("waiting", |(_, words)| *words)
+}
 
 pub(super) fn table<'a>(
     context: &Context,
@@ -24,7 +44,7 @@ pub(super) fn table<'a>(
     page: &mut Page,
 ) {
     let line = |job: &Job| {
-        let id = if job.tasks.is_empty() { job.id.to_string() } else { format!("{}.{}", job.id, job.tasks) };
+        let id = job::link(job.id, &job.tasks);
         let class = if job.state.contains(['E', 'u']) {
             "bad"
         } else if job.places.is_empty() {
@@ -34,7 +54,8 @@ pub(super) fn table<'a>(
         };
         let since = duration(now_s().saturating_sub((job.since_ms / 1000).unsigned_abs()));
         let user = Text::link(&job.user, url("/jobs", &[("user", &job.user)]));
-        let mut cells = row![id, &job.name, user, Text::styled(&job.state, class), job.slots, since];
+        let mut cells =
+            row![id, &job.name, user, Text::styled(state_in_words(&job.state), class), job.slots, since];
         let places = job
             .places
             .iter()
@@ -52,11 +73,87 @@ pub(super) fn table<'a>(
     );
 }
 
-pub(in crate::web) fn list(context: &Context) -> Page {
+fn fits(wanted: &str, found: &str) -> bool {
+    wanted.is_empty() || wanted == found
+}
+
+fn filters(params: &Params) -> [(&'static str, &str); 4] {
+    [("user", &params.user), ("group", &params.group), ("queue", &params.queue), ("host", &params.host)]
+}
+
+/// A link to a page of the list, with the present filters.
+fn list_link(params: &Params, text: &str, state: &str, number: usize) -> Text {
+    let number = if number == 0 { String::new() } else { number.to_string() };
+    Text::link(text, url("/jobs", &[&filters(params)[..], &[("state", state), ("page", &number)]].concat()))
+}
+
+fn choices(params: &Params) -> Block {
+    let states = [("in the queue", ""), ("running", "running"), ("waiting", "waiting"), (ENDED, ENDED)];
+    let mut choices = Vec::from(states.map(|(text, value)| {
+        Text::styled(list_link(params, text, value, 0), if value == params.state { "chosen" } else { "" })
+    }));
+    let unfiltered = url("/jobs", &[("state", &params.state)]);
+    let active = filters(params).into_iter().filter(|(_, value)| !value.is_empty());
+    choices.extend(
+        active
+            .map(|(key, value)| Text::link(Text::styled(format!("{key} {value} ×"), "chosen"), &unfiltered)),
+    );
+    Block::Choices(choices)
+}
+
+/// Shows the chosen page of a list, and links to its neighbours.
+fn paged<T>(params: &Params, all: &[T], page: &mut Page, show: impl FnOnce(&[T], &mut Page)) {
+    let last = all.len().saturating_sub(1) / PAGE_ROWS;
+    let number = last.min(params.page);
+    show(all.chunks(PAGE_ROWS).nth(number).unwrap_or_default(), page);
+    if last > 0 {
+        let position = Some(format!("page {} of {}", number + 1, last + 1).into());
+        let turns = [
+            number.checked_sub(1).map(|number| list_link(params, "previous", &params.state, number)),
+            position,
+            (number < last).then(|| list_link(params, "next", &params.state, number + 1)),
+        ];
+        page.blocks.push(Block::Choices(turns.into_iter().flatten().collect()));
+    }
+}
+
+fn list_ended(params: &Params, ended: &Seen<Vec<Task>>, mut page: Page) -> Page {
+    note_problem("The ended jobs cannot be read", ended, &mut page);
+    let Some(tasks) = ended.any() else { return page };
+    let is_meant = |task: &&Task| {
+        fits(&params.user, &task.user)
+            && fits(&params.group, &task.group)
+            && fits(&params.queue, &task.queue)
+            && (params.host.is_empty() || task.hosts.contains(&params.host))
+    };
+    let line = |task: &Task| {
+        row![
+            job::link(task.job, &task.tasks),
+            &task.name,
+            Text::link(&task.user, url("/jobs", &[("user", &task.user), ("state", ENDED)])),
+            job::state(task),
+            task.ended_s.map(|ended_s| time(ended_s.unsigned_abs())).unwrap_or_default(),
+            duration(task.elapsed_s),
+            &task.ending
+        ]
+    };
+    paged(params, &Vec::from_iter(tasks.iter().filter(is_meant)), &mut page, |tasks, page| {
+        let head = &["Job", "Name", "User", "State", "Ended", "Run time", "How it ended"];
+        page.table(head, tasks.iter().copied().map(line), "No job has ended.");
+    });
+    page.with_note(format!("The list covers the last {RECENT_LINES_MAX} ends in the cluster."))
+}
+
+/// `ended` is needed only for the state [`ENDED`].
+pub(in crate::web) fn list(context: &Context, ended: &Seen<Vec<Task>>) -> Page {
+    let params = &context.params;
     let mut page = Page::new("Jobs", "Jobs");
+    page.blocks.push(choices(params));
+    if params.state == ENDED {
+        return list_ended(params, ended, page);
+    }
     let Some(overview) = context.seen.scheduler.any() else { return page.with_note(UNKNOWN) };
-    let Params { user, group, queue, host, state, page: number, .. } = &context.params;
-    let fits = |wanted: &String, found: &str| wanted.is_empty() || wanted == found;
+    let Params { user, group, queue, host, state, .. } = params;
     let is_meant = |job: &&Job| {
         let is_there = job.places.iter().any(|place| fits(queue, &place.0) && fits(host, &place.1))
             || (queue.is_empty() && host.is_empty());
@@ -65,34 +162,9 @@ pub(in crate::web) fn list(context: &Context) -> Page {
             && fits(group, &job.group)
             && fits(state, if job.places.is_empty() { "waiting" } else { "running" })
     };
-    let jobs = Vec::from_iter(overview.jobs.iter().filter(is_meant));
-    let filters = [("user", user.as_str()), ("group", group), ("queue", queue), ("host", host)];
-    let link = |text: &str, state: &str, number: usize| {
-        let number = if number == 0 { String::new() } else { number.to_string() };
-        Text::link(text, url("/jobs", &[&filters[..], &[("state", state), ("page", &number)]].concat()))
-    };
-    let states = [("all", ""), ("running", "running"), ("waiting", "waiting")];
-    let mut choices =
-        Vec::from(states.map(|(text, value)| {
-            Text::styled(link(text, value, 0), if value == state { "chosen" } else { "" })
-        }));
-    let active = filters.iter().filter(|(_, value)| !value.is_empty());
-    choices.extend(active.map(|(key, value)| {
-        Text::link(Text::styled(format!("{key} {value} ×"), "chosen"), url("/jobs", &[("state", state)]))
-    }));
-    page.blocks.push(Block::Choices(choices));
-    let last = jobs.len().saturating_sub(1) / PAGE_ROWS;
-    let number = last.min(*number);
-    table(context, overview, jobs.iter().copied().skip(number * PAGE_ROWS).take(PAGE_ROWS), &mut page);
-    if last > 0 {
-        let position = Some(format!("page {} of {}", number + 1, last + 1).into());
-        let turns = [
-            number.checked_sub(1).map(|number| link("previous", state, number)),
-            position,
-            (number < last).then(|| link("next", state, number + 1)),
-        ];
-        page.blocks.push(Block::Choices(turns.into_iter().flatten().collect()));
-    }
+    paged(params, &Vec::from_iter(overview.jobs.iter().filter(is_meant)), &mut page, |jobs, page| {
+        table(context, overview, jobs.iter().copied(), page);
+    });
     page
 }
 
@@ -137,4 +209,25 @@ pub(in crate::web) fn usage(context: &Context) -> Page {
         page.table(head, shares.into_iter().map(line), "There are no jobs.");
     }
     page.with_note(format!("The last three columns count the tasks that have ended in the last {DAYS} days."))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_state_of_qstat_has_words() {
+        for (states, words) in [
+            ("qw Rq", "waiting"),
+            ("hqw hRwq", "held"),
+            ("Eqw Ehqw", "in error state"),
+            ("t Rt", "starting"),
+            ("r Rr", "running"),
+            ("s S T Rs", "suspended"),
+            ("dr dt dRs", "ending"),
+            ("u du", "host is down"),
+        ] {
+            states.split(' ').for_each(|state| assert_eq!(state_in_words(state), words, "{state}"));
+        }
+    }
 }

@@ -1,13 +1,15 @@
-//! What each page shows. These functions read only an observation, and never the mount.
+//! What each page shows. These functions read only what they are given, and never the mount.
 
 pub(super) mod alerts;
 pub(super) mod cluster;
 pub(super) mod hosts;
+pub(super) mod job;
 pub(super) mod jobs;
 mod load;
 pub(super) mod machines;
 mod problems;
 pub(super) mod storage;
+pub(super) mod volumes;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,7 +17,7 @@ use std::sync::Arc;
 use files::units;
 use serde::Deserialize;
 
-use super::page::{Chart, Text};
+use super::page::{Block, Chart, Page, Text, row};
 use crate::alerts::Board;
 use crate::observation::Observation;
 use crate::probe::Seen;
@@ -32,7 +34,7 @@ pub(super) struct Params {
     group: String,
     queue: String,
     host: String,
-    state: String,
+    pub state: String,
     page: usize,
 }
 
@@ -50,6 +52,17 @@ fn banner<T>(what: &str, seen: &Seen<T>) -> Option<String> {
         .as_ref()
         .map(|(_, at)| format!(" What is shown of it is {} old.", units::duration(at.elapsed().as_secs())));
     Some(format!("{what}: {}.{}", seen.problem.as_ref()?, age.unwrap_or_default()))
+}
+
+/// Says why a part that one page reads for itself is old or missing.
+fn note_problem<T>(what: &str, seen: &Seen<T>, page: &mut Page) {
+    page.blocks.extend(banner(what, seen).map(|text| Block::Note(Text::styled(text, "bad"))));
+}
+
+/// A table of those facts that have a value.
+fn facts(all: impl IntoIterator<Item = (&'static str, Option<Text>)>) -> Block {
+    let rows = all.into_iter().filter_map(|(label, value)| Some(row![label, value?]));
+    Block::Table(&["Item", "Value"], rows.collect())
 }
 
 impl Context {
@@ -160,7 +173,7 @@ fn charts(topics: &[Topic]) -> Vec<Chart> {
         Topic::Slots => Chart::new("Slots", &[("slots_used", "used"), ("slots", "all")]),
         Topic::Load => Chart::new("Load", &[("load", "load"), ("cores", "cores")]),
         Topic::Cpu => {
-            Chart::new("CPU", &[("cpu_user", "user"), ("cpu_system", "system"), ("cpu_wait", "wait")])
+            Chart::new("CPU", &[("cpu_user", "user"), ("cpu_system", "system"), ("cpu_wait", "I/O wait")])
         }
         Topic::Memory => {
             Chart::new("Memory", &[("memory_used", "used"), ("memory_total", "all"), ("swap_used", "swap")])

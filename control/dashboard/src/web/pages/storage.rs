@@ -99,23 +99,18 @@ fn bricks_and_chains(context: &Context, data: &Data, page: &mut Page) {
             Health::Degraded => "heat3",
             Health::Whole => "heat0",
         };
-        let replica = |(brick, state): &(u32, &str)| {
-            if *state == "serving" { brick.to_string() } else { format!("{brick} {state}") }
-        };
-        (
-            Text::styled(format!("chain {}", chain.id), class),
-            Vec::from_iter(chain.replicas.iter().map(replica)).join(", "),
-        )
+        let replicas = chain.replicas.iter().map(|(brick, state)| format!("{brick} {state}"));
+        (Text::styled(format!("chain {}", chain.id), class), Vec::from_iter(replicas).join(", "))
     };
     page.blocks.push(Block::Map(chains.iter().take(CHAINS_MAX).map(cell).collect()));
     let shown = format!(
-        "Each chain lists its bricks. The {} chains in the worst condition are shown.",
+        "Each chain lists its bricks, each with its state. The {} chains in the worst condition are shown.",
         chains.len().min(CHAINS_MAX)
     );
     page.blocks.push(Block::Note(if chains.len() > CHAINS_MAX {
         shown.into()
     } else {
-        "Each chain lists its bricks.".into()
+        "Each chain lists its bricks, each with its state.".into()
     }));
 }
 
@@ -125,7 +120,7 @@ fn snapshots(all: &Snapshots, page: &mut Page) {
     }
     page.heading("Snapshots");
     page.blocks.push(Block::Tiles(vec![
-        ("Volumes", all.volumes.into()),
+        ("Volumes", Text::link(all.volumes, "/volumes")),
         ("Snapshots", all.snapshots.into()),
         ("Being freed", all.deleting.into()),
         ("Merges pending", all.merges.into()),

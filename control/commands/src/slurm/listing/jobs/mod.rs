@@ -157,8 +157,8 @@ impl Listing {
         Rc::clone(entry.or_insert_with(|| Rc::new(Prospect::of(&self.view, new))))
     }
 
-    /// The oldest first.
-    fn ended_rows(&self, has_earlier_runs: bool) -> Vec<JobRow<'_>> {
+    /// The rows of the tasks that have ended, the oldest first.
+    pub fn ended_rows(&self, has_earlier_runs: bool) -> Vec<JobRow<'_>> {
         let Some(since_s) = self.since_s else { return Vec::new() };
         let shown = self.ends.selected.iter().rev().filter(|end| end.entry.is_final || has_earlier_runs);
         let mut rows: Vec<JobRow<'_>> =

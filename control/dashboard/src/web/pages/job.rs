@@ -1,0 +1,160 @@
+//! The page of one job, of one task of an array, or of a whole array.
+
+use commands::report::{Efficiency, JobName, JobReport, ROWS_MAX, SEARCHED_LINES_MAX, Task};
+use files::units::{duration, duration_ms};
+
+use super::{Context, facts, jobs, note_problem};
+use crate::format::{bytes, time};
+use crate::probe::Seen;
+use crate::web::page::{Block, Page, Text, row, url};
+
+/// Each group of waiting tasks costs a planning pass.
+const WAITING_ROWS_MAX: usize = 5;
+
+/// `None` if there is no whole.
+fn share(part: u64, whole: u64) -> Option<Text> {
+    let percent = (u128::from(part) * 100).checked_div(whole.into())?;
+    Some(Text::with_meter(format!("{percent} %"), part, whole))
+}
+
+fn cpu_efficiency(task: &Task) -> Option<Text> {
+    task.efficiency.as_ref().and_then(|used| share(used.cpu_s, used.core_s))
+}
+
+fn memory_efficiency(task: &Task) -> Option<Text> {
+    task.efficiency.as_ref().and_then(|used| share(used.memory_bytes, used.requested_bytes))
+}
+
+fn moment(at_s: Option<i64>) -> Option<Text> {
+    at_s.map(|at_s| time(at_s.unsigned_abs()).into())
+}
+
+fn text(text: &str) -> Option<Text> {
+    (!text.is_empty()).then(|| text.into())
+}
+
+pub(super) fn state(task: &Task) -> Text {
+    Text::styled(task.state, if task.has_failed { "bad" } else { "" })
+}
+
+/// A link to the page of a single task, or else to that of its job.
+pub(super) fn link(job: u64, tasks: &str) -> Text {
+    let name = if tasks.is_empty() { job.to_string() } else { format!("{job}.{tasks}") };
+    let target = if JobName::parse(&name).is_some() { name.clone() } else { job.to_string() };
+    Text::link(name, format!("/jobs/{target}"))
+}
+
+fn why_it_waits(context: &Context, job: u64, page: &mut Page) {
+    let Some(overview) = context.seen.scheduler.any() else { return };
+    let lines = overview.jobs.iter().filter(|line| line.id == job && line.places.is_empty());
+    let lines = Vec::from_iter(lines.take(WAITING_ROWS_MAX));
+    if !lines.is_empty() {
+        page.heading("Why it waits");
+        jobs::table(context, overview, lines.into_iter(), page);
+    }
+}
+
+fn usage(used: &Efficiency, page: &mut Page) {
+    let cpu = format!("{} of the {} that its slots had", duration(used.cpu_s), duration(used.core_s));
+    let requested = (used.requested_bytes > 0).then(|| bytes(used.requested_bytes).into());
+    let transfer = |size: u64, requests: u64| Text::from(format!("{} in {requests} requests", bytes(size)));
+    page.heading("Usage");
+    page.blocks.extend(used.findings.iter().map(|finding| Block::Note(Text::styled(finding, "warning"))));
+    page.blocks.push(facts([
+        ("CPU time", Some(cpu.into())),
+        ("Peak memory", Some(bytes(used.memory_bytes).into())),
+        ("Requested memory", requested),
+        ("Read from the filesystem", used.fs.map(|fs| transfer(fs.read_bytes, fs.reads))),
+        ("Written to the filesystem", used.fs.map(|fs| transfer(fs.written_bytes, fs.writes))),
+        ("Metadata operations", used.fs.map(|fs| fs.metadata_ops.into())),
+        ("Flushes", used.fs.map(|fs| fs.flushes.into())),
+        ("Waited for the filesystem", used.fs.map(|fs| duration_ms(fs.wait_us / 1000).into())),
+    ]));
+}
+
+fn single(context: &Context, task: &Task, page: &mut Page) {
+    let tiles = [
+        ("State", Some(state(task))),
+        ("Waited", Some(duration(task.waited_s).into())),
+        ("Run time", task.started_s.map(|_| duration(task.elapsed_s).into())),
+        ("CPU efficiency", cpu_efficiency(task)),
+        ("Memory efficiency", memory_efficiency(task)),
+    ];
+    let tiles = tiles.into_iter().filter_map(|(label, value)| Some((label, value?)));
+    page.blocks.push(Block::Tiles(tiles.collect()));
+    if task.ended_s.is_some() {
+        page.heading("How it ended");
+        page.blocks.push(Block::Note(Text { text: task.ending.clone(), ..state(task) }));
+    } else if task.started_s.is_none() {
+        why_it_waits(context, task.job, page);
+    }
+    if let Some(used) = &task.efficiency {
+        usage(used, page);
+    }
+    let hosts = match &task.hosts[..] {
+        [only] => Some(context.host(only)),
+        all => text(&files::host_list::compress(all)),
+    };
+    page.heading("Details");
+    page.blocks.push(facts([
+        ("Name", text(&task.name)),
+        ("Array", (!task.tasks.is_empty()).then(|| link(task.job, ""))),
+        ("User", Some(Text::link(&task.user, url("/jobs", &[("user", &task.user)])))),
+        ("Group", text(&task.group)),
+        ("Queue", text(&task.queue)),
+        ("Hosts", hosts),
+        ("Slots", Some(task.slots.into())),
+        ("Time limit", task.time_limit_s.map(|limit_s| duration(limit_s).into())),
+        ("Submitted", moment(Some(task.submitted_s))),
+        ("Started", moment(task.started_s)),
+        ("Ended", moment(task.ended_s)),
+        ("Output", text(&task.output)),
+    ]));
+}
+
+fn array(context: &Context, first: &Task, report: &JobReport, page: &mut Page) {
+    let counts = report.counts.iter().map(|(state, count)| (*state, Text::from(count)));
+    page.blocks.push(Block::Tiles(counts.collect()));
+    page.blocks.push(facts([
+        ("Name", text(&first.name)),
+        ("User", text(&first.user)),
+        ("Submitted", moment(Some(first.submitted_s))),
+    ]));
+    why_it_waits(context, first.job, page);
+    let line = |task: &Task| {
+        row![
+            link(task.job, &task.tasks),
+            state(task),
+            task.started_s.map(|_| duration(task.elapsed_s)).unwrap_or_default(),
+            cpu_efficiency(task).unwrap_or_default(),
+            task.efficiency.as_ref().map(|used| bytes(used.memory_bytes)).unwrap_or_default(),
+            &task.ending
+        ]
+    };
+    page.heading("Tasks");
+    let head = &["Job", "State", "Run time", "CPU efficiency", "Peak memory", "How it ended"];
+    page.table(head, report.tasks.iter().map(line), "There are no tasks.");
+    let note = format!(
+        "The table has at most {ROWS_MAX} rows, with the failed tasks first. The counts cover the last \
+         {SEARCHED_LINES_MAX} lines of the accounting. `sacct -j {}` shows all tasks.",
+        first.job
+    );
+    page.blocks.push(Block::Note(note.into()));
+}
+
+pub(in crate::web) fn page(context: &Context, name: JobName, seen: &Seen<JobReport>) -> Page {
+    let mut page = Page::new("Jobs", format!("Job {name}"));
+    note_problem("The job cannot be read", seen, &mut page);
+    let Some(report) = seen.any() else { return page };
+    match &report.tasks[..] {
+        [] => {
+            return Page::missing(&format!(
+                "There is no such job in the queue, or in the last {SEARCHED_LINES_MAX} lines of the accounting. \
+                 `sacct` and `qacct` also find older jobs."
+            ));
+        }
+        [task] if task.count == 1 => single(context, task, &mut page),
+        [first, ..] => array(context, first, report, &mut page),
+    }
+    page
+}
