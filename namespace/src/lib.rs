@@ -20,6 +20,7 @@
 //! | [`auth`], [`fsck`] | credentials and access control; check and repair |
 //! | [`upgrade`] | the cluster version |
 //! | [`backup`], [`skew`] | backups of the running server and their restore; the machines whose clocks are off |
+//! | [`load`] | the load that mounts and bricks report |
 //! | [`machine`] | the state machine, which passes each command to its concept |
 //! | [`raft`] | the replicated log and the set of namespace servers |
 //! | [`server`] | start and stop, the dispatch of requests, and leader terms |
@@ -51,6 +52,7 @@ pub mod disk;
 pub mod error;
 pub mod fsck;
 pub mod jobs;
+mod load;
 pub mod log;
 pub mod machine;
 pub mod metrics;

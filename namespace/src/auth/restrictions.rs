@@ -13,6 +13,7 @@
 use bytes::Bytes;
 use wire::grant::GrantRequest;
 use wire::id::Ino;
+use wire::meta::load::{LoadReport, MAX_REPORTED_INODES, Workload};
 use wire::meta::volume::{SnapshotQuery, SnapshotRef, VolumeRequest};
 use wire::meta::{
     ACL_ACCESS, Access, AttrChanges, FLAGS_XATTR, FileKind, FsRequest, KernelCheck, LeaseRequest, Name,
@@ -211,6 +212,19 @@ impl Guard<'_> {
     /// Removes the files that the client may not open from its list of open files.
     pub fn admit_opens(&self, opens: &mut Vec<(Ino, Access)>) -> TxnResult<()> {
         retain(opens, |(ino, _)| self.require_any(*ino, READ | WRITE | EXECUTE))
+    }
+
+    /// Removes from a report what the client cannot speak for: jobs, VMs, root if it is barred, and unreachable inodes. A
+    /// user could otherwise name any inode, and read its path on another mount.
+    pub fn admit_load(&self, report: &mut LoadReport) -> TxnResult<()> {
+        let user = |uid: u32| if uid == 0 && self.restrictions.no_root { NOBODY } else { uid };
+        for (consumer, _) in &mut report.consumers {
+            consumer.uid = user(consumer.uid);
+            consumer.workload = Workload::Other;
+        }
+        report.inodes.truncate(MAX_REPORTED_INODES);
+        report.inodes.iter_mut().for_each(|(used, _)| used.uid = user(used.uid));
+        retain(&mut report.inodes, |(used, _)| self.require_reachable(used.ino))
     }
 
     /// Rejects an inode that the client cannot reach.

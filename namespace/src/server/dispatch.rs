@@ -231,6 +231,7 @@ impl Namespace {
             C::Upgrade(request) => self.upgrade.serve(request.0).await,
             C::Backup(request) => Ok(ClusterReply::Backup(Added(self.exports.serve(request.0).await?))),
             C::Clock(offset_ms) => self.skew.serve(session, offset_ms.0),
+            C::Load(request) => self.load.serve(peer, session, request.0).await,
             C::GrantStatus(_) => self.auth.grant_status().await,
             C::Authority => self.auth.authority(),
             C::Paths(inodes) => {

@@ -13,6 +13,7 @@ use crate::context::Context;
 use crate::error::Error;
 use crate::fsck::Fsck;
 use crate::jobs::Jobs;
+use crate::load::Load;
 use crate::raft::Servers;
 use crate::raft::raft_log::RaftLog;
 use crate::reclaim::Reclaim;
@@ -38,6 +39,7 @@ pub struct Namespace {
     pub upgrade: Upgrade,
     pub exports: Exports,
     pub skew: Arc<Skew>,
+    pub load: Load,
     pub servers: Servers,
 }
 
@@ -67,6 +69,7 @@ impl Namespace {
         let upgrade = Upgrade::new(ctx.clone(), coherence.clone());
         let exports = Exports::new(ctx.clone());
         let skew = Arc::new(Skew::new(ctx.clone(), coherence.clone()));
+        let load = Load::new(ctx.clone(), bricks.clone(), coherence.clone());
         let servers = Servers::new(ctx.clone(), coherence.clone(), raft);
         Self {
             ctx,
@@ -81,6 +84,7 @@ impl Namespace {
             upgrade,
             exports,
             skew,
+            load,
             servers,
         }
     }

@@ -1,12 +1,14 @@
 //! The access check of every request: revocation, then the caller's role, then the restrictions of its credential.
 
 use wire::id::{Ino, NodeId, SessionId};
+use wire::meta::load::LoadRequest;
 use wire::meta::{
     ChangedEntries, ClusterRequest, CredentialRequest, FsRequest, LeasePayload, LeaseRequest, MetaCall,
     MetaRequest, PoolChange, PoolRequest, ReadLeaseRequest, Sharing, WORKER_MOUNT,
 };
 use wire::net::{Peer, Role};
 use wire::status::Status;
+use wire::version::Added;
 
 use crate::auth::Auth;
 use crate::auth::restrictions::Guard;
@@ -80,6 +82,7 @@ fn role_allows(role: Role, request: &MetaRequest) -> bool {
             wire::meta::LossReport::Read(_) => client || worker,
             wire::meta::LossReport::Checked { .. } => role == Role::Admin,
         },
+        MetaRequest::Cluster(C::Load(request)) => client || matches!(request.0, LoadRequest::Read { .. }),
         MetaRequest::Cluster(C::Credentials(CredentialRequest::Renew(_))) => true,
         MetaRequest::Cluster(C::Credentials(_)) => role == Role::Admin,
         MetaRequest::Cluster(C::AddServer { .. }) => matches!(role, Role::Namespace | Role::Admin),
@@ -185,6 +188,9 @@ impl Auth {
             }
             ClusterRequest::Renew { open: Some(open), .. } => {
                 self.guard(peer, session, |guard| guard.admit_opens(open))
+            }
+            ClusterRequest::Load(Added(LoadRequest::Report(report))) => {
+                self.guard(peer, None, |guard| guard.admit_load(report))
             }
             ClusterRequest::Pools(_) | ClusterRequest::ReportLoss(_) => Err(Status::Denied),
             ClusterRequest::LockWaiters if peer.restrictions.dir.is_some() => Err(Status::Denied),
