@@ -12,7 +12,7 @@ use wire::map::ClusterMap;
 use wire::meta::{BrickRegistration, BrickReport, DiskShare};
 use wire::net::{BoxFuture, Endpoint, Net, Role};
 use wire::status::Status;
-use wire::version::{Added, DISK_HEALTH, DISK_SHARES};
+use wire::version::{Added, DISK_HEALTH, DISK_SHARES, LOAD};
 
 use crate::cluster::grants::Admission;
 use crate::cluster::rules;
@@ -248,7 +248,7 @@ impl Brick {
 
     /// The brick's state, with the free space of the last measurement. It does not block.
     fn last_report(&self) -> BrickReport {
-        let Reading { usage, service_time, threads_stuck_for } = self.gauges.read();
+        let Reading { usage, service_time, threads_stuck_for, activity } = self.gauges.read();
         let is_hung = threads_stuck_for >= SILENT_FOR;
         let failed = self.disk.store.failure().or_else(|| is_hung.then(|| silent(threads_stuck_for)));
         let scrub = self.repair.scrubber.report();
@@ -276,6 +276,9 @@ impl Brick {
         if self.cluster.map().version() >= DISK_HEALTH {
             *report.service_time_us = u32::try_from(service_time.as_micros()).unwrap_or(u32::MAX);
             *report.late_scrub_s = scrub::age_if_late(&self.repair).as_secs();
+        }
+        if self.cluster.map().version() >= LOAD {
+            *report.activity = activity;
         }
         if self.cluster.map().version() >= DISK_SHARES
             && let Some(directory) = &self.disk.directory

@@ -13,6 +13,7 @@ use store::disk::ServiceTime;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use wire::chunk::{BLOCK_BYTES, ChunkKey};
+use wire::meta::load::DiskActivity;
 use wire::status::Status;
 use wire::timing::SLOW_DISK_ABOVE;
 
@@ -23,6 +24,8 @@ use crate::mutex::lock;
 const MEASURE_WAIT: Duration = Duration::from_millis(100);
 /// The service time is the mean of at least this many requests.
 const SAMPLE_REQUESTS: u64 = 8;
+/// The activity is the mean over at least this time.
+const ACTIVITY_OVER: Duration = Duration::from_secs(1);
 /// The pause between two reads of a slow disk.
 const PROBE_EVERY: Duration = Duration::from_secs(1);
 /// Those reads are this many chunks apart, so that each needs a seek.
@@ -36,6 +39,7 @@ pub struct Reading {
     pub service_time: Duration,
     /// How long jobs have waited while neither a job nor a request to the disk has ended.
     pub threads_stuck_for: Duration,
+    pub activity: DiskActivity,
 }
 
 struct State {
@@ -46,6 +50,27 @@ struct State {
     progress: u64,
     /// When that count last grew, or no job waited.
     progressed: Instant,
+    /// When the present measurement of the activity began.
+    activity_since: Instant,
+    /// The totals at that time.
+    activity_base: ServiceTime,
+}
+
+impl State {
+    fn measure_activity(&mut self, total: ServiceTime) {
+        let elapsed = self.activity_since.elapsed();
+        if elapsed < ACTIVITY_OVER {
+            return;
+        }
+        let base = std::mem::replace(&mut self.activity_base, total);
+        self.activity_since = Instant::now();
+        let busy = total.busy.saturating_sub(base.busy).min(elapsed);
+        let requests = total.requests.saturating_sub(base.requests);
+        self.reading.activity = DiskActivity {
+            busy_percent: (100.0 * busy.div_duration_f64(elapsed)).round() as u8,
+            requests: (requests as f64 / elapsed.as_secs_f64()).round() as u32,
+        };
+    }
 }
 
 /// Measures one disk.
@@ -59,8 +84,10 @@ impl Gauges {
     /// Takes the first measurement. Blocks on the disk.
     pub fn new(disk: Arc<Disk>) -> Gauges {
         let reading = Reading { usage: disk.store.usage(), ..Reading::default() };
+        let sampled = disk.store.service_time();
+        let now = Instant::now();
         let state =
-            State { reading, sampled: disk.store.service_time(), progress: 0, progressed: Instant::now() };
+            State { reading, sampled, progress: 0, progressed: now, activity_since: now, activity_base: sampled };
         Gauges { disk, state: Mutex::new(state), is_measuring: AtomicBool::new(false) }
     }
 
@@ -97,6 +124,7 @@ impl Gauges {
         let total = self.disk.store.service_time();
         let backlog = self.disk.pool.backlog();
         let mut state = lock(&self.state);
+        state.measure_activity(total);
         let requests = total.requests.saturating_sub(state.sampled.requests);
         if requests >= SAMPLE_REQUESTS {
             let mean = total.busy.saturating_sub(state.sampled.busy).div_f64(requests as f64);
