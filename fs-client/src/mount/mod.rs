@@ -21,6 +21,7 @@ mod json;
 mod kernel;
 mod lent;
 mod lmdb;
+mod load;
 mod lock_attributes;
 mod lock_order;
 mod lookups;
@@ -34,6 +35,7 @@ mod settings_attribute;
 mod sqlite;
 mod syscall;
 mod table;
+mod tally;
 mod trash;
 mod unprivileged;
 mod usage;
@@ -48,7 +50,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, join};
+use futures_util::future::{BoxFuture, join3};
 use rustix::mount::{MountFlags, UnmountFlags};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
@@ -84,7 +86,7 @@ pub struct Mount {
     _watcher: Watcher,
 }
 
-/// The task that handles interrupted requests, and follows what the kernel holds. Dropping this stops it.
+/// The task that handles interrupted requests, follows what the kernel holds, and reports the load. Dropping this stops it.
 #[derive(Debug)]
 struct Watcher(AbortHandle);
 
@@ -168,7 +170,8 @@ impl Mount {
     ) -> Mount {
         let (client, watched) = (adapter.client.clone(), point.clone());
         client.follow_mount(move || !watched.is_attached());
-        let upkeep = join(adapter.interrupts().clone().watch(), adapter.lent.clone().follow_holders());
+        let reporting = adapter.load.clone().keep_reporting(client.clone());
+        let upkeep = join3(adapter.interrupts().clone().watch(), adapter.lent.clone().follow_holders(), reporting);
         let watcher = Watcher(client.runtime().spawn(upkeep).abort_handle());
         let is_handed_over = AtomicBool::new(false);
         Mount { client, point, stop_timeout, adapter, server, is_handed_over, ended, _watcher: watcher }

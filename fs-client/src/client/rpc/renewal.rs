@@ -57,7 +57,7 @@ impl Rpc {
     }
 
     /// A call about the cluster, within the session.
-    pub(super) fn cluster_call(&self, request: ClusterRequest) -> MetaCall {
+    pub(crate) fn cluster_call(&self, request: ClusterRequest) -> MetaCall {
         MetaCall {
             session: Some(self.session.id()).filter(|id| *id != super::session::NO_SESSION),
             seq: CallSeq(0),

@@ -19,6 +19,7 @@ use super::handles::Handles;
 use super::handover_attributes;
 use super::kernel::{Handler, InitOptions, Interrupts, KernelPages, Notifier, Operation, Reply, Request};
 use super::lent::Lent;
+use super::load::Load;
 use super::lookups::{Caller, Lookups};
 use super::recheck::Recheck;
 use super::root::Root;
@@ -69,6 +70,7 @@ pub(crate) struct Adapter {
     pub(super) ending: watch::Sender<bool>,
     interrupts: Arc<Interrupts>,
     pub(super) handovers: handover_attributes::Requests,
+    pub(super) load: Arc<Load>,
 }
 
 /// Unwraps a result, or replies with its error and returns.
@@ -173,6 +175,7 @@ impl Adapter {
             ending: watch::Sender::new(false),
             interrupts,
             handovers: handover_attributes::Requests::default(),
+            load: Arc::default(),
         }
     }
 
@@ -293,6 +296,9 @@ impl Handler for Adapter {
         if self.is_private(request) {
             return self.answer_private(request, reply);
         }
+        // A wait for a lock or for an event is no load.
+        let meter = if saved::is_open_ended(request) { None } else { self.load.begin(request, self.ino(request.node)) };
+        let reply = reply.measured_by(meter);
         let guards = self.guards_of(request);
         if guards.is_empty() {
             return self.dispatch(request, reply);

@@ -18,6 +18,7 @@ use crate::mount::convert::{self, errno, name};
 use crate::mount::handles::Handles;
 use crate::mount::kernel::{OPEN_DIRECT, OPEN_KEEP_CACHE, OpenFlags, Reply};
 use crate::mount::lent::{Lent, ReplyKind};
+use crate::mount::load::Load;
 use crate::mount::{lmdb, sqlite, writers};
 
 /// The flag by which the kernel says that it opens a program for `execve`.
@@ -29,12 +30,13 @@ struct Opener {
     files: Arc<Handles<File>>,
     pages: Arc<PageCache>,
     lent: Arc<Lent>,
+    load: Arc<Load>,
     policy: CachePolicy,
 }
 
 impl Opener {
     /// Decides how the kernel caches a new handle, and numbers the handle.
-    fn register(&self, file: Arc<File>) -> (u64, OpenFlags) {
+    fn register(&self, file: Arc<File>, reply: &Reply) -> (u64, OpenFlags) {
         let CachePolicy { can_map_direct, is_mappable_for_writing } = self.policy;
         let mut flags = self.policy.open_flags(file.options());
         let may_keep = !is_mappable_for_writing && !file.options().direct;
@@ -46,12 +48,14 @@ impl Opener {
         } else if can_map_direct && self.client.make_stream(&file) {
             flags = OPEN_DIRECT;
         }
-        (self.files.insert(file), flags)
+        let handle = self.files.insert(file);
+        self.load.opened(handle, reply.tally());
+        (handle, flags)
     }
 
     fn opened(&self, file: Arc<File>, reply: Reply) {
         let (ino, writes) = (file.ino(), file.options().write);
-        let (handle, flags) = self.register(file);
+        let (handle, flags) = self.register(file, &reply);
         if writes {
             self.lent.forget(ino);
         }
@@ -66,7 +70,7 @@ impl Opener {
         let direct = is_write_only && self.policy.can_map_direct;
         self.pages.show(&attr);
         self.lent.note(&attr, ReplyKind::ByName);
-        let (handle, flags) = self.register(file);
+        let (handle, flags) = self.register(file, &reply);
         let flags = if direct { flags | OPEN_DIRECT } else { flags };
         if !reply.created(&attr, handle, flags) {
             self.unregister(handle);
@@ -74,6 +78,7 @@ impl Opener {
     }
 
     fn unregister(&self, handle: u64) {
+        self.load.closed(handle);
         self.abandon(self.files.remove(handle).inspect(|file| self.pages.closed(file.ino(), false)));
     }
 
@@ -100,6 +105,7 @@ impl Adapter {
             files: self.files.clone(),
             pages: self.pages.clone(),
             lent: self.lent.clone(),
+            load: self.load.clone(),
             policy: CachePolicy {
                 can_map_direct: self.maps_direct.load(Ordering::Relaxed),
                 is_mappable_for_writing: OFlags::from_bits_retain(flags) & OFlags::RWMODE == OFlags::RDWR,
@@ -181,6 +187,7 @@ impl Adapter {
 
     pub(super) fn release(&self, handle: u64, reply: Reply) {
         let file = or_bad_handle!(reply, self.files.remove(handle));
+        self.load.closed(handle);
         self.pages.closed(file.ino(), true);
         if self.client.try_release(&file) {
             return reply.ok();

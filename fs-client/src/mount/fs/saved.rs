@@ -5,6 +5,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use wire::id::Ino;
 use wire::meta::Attr;
+use wire::meta::load::IoCounts;
+use wire::version::LOAD;
 
 use super::Adapter;
 use crate::client::{Client, Contact, Frozen, InUse, SavedClient, is_virtual};
@@ -14,6 +16,7 @@ use crate::mount::dir::{DirHandle, SavedDir};
 use crate::mount::guards::{self, SavedTrees};
 use crate::mount::handles::SavedHandles;
 use crate::mount::kernel::{Notifier, Operation, Request};
+use crate::mount::load::Task;
 use crate::mount::root::Root;
 use crate::mount::volume::{ControlHandle, SavedControl};
 use crate::saved::{Attachments, HandoverError, Span, entry};
@@ -38,6 +41,9 @@ pub(in crate::mount) struct SavedAdapter {
     /// It is empty while a mount can still go back to 0.3.0.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     held: Vec<Ino>,
+    /// It is empty while a mount can still go back to 0.3.0.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    job_totals: Vec<(Task, IoCounts)>,
 }
 
 /// See [`Handler::is_open_ended`](crate::mount::kernel::Handler::is_open_ended).
@@ -70,6 +76,7 @@ impl Adapter {
             process_trees,
             by_name,
             shared_memory,
+            load,
             // Its loans have ended, and its holds have not.
             lent,
             // The successor has these from its options and from the connection.
@@ -105,6 +112,7 @@ impl Adapter {
             removed: attachments.encode(&Vec::<Attr>::new())?,
             shared_memory: shared_memory.save(),
             held: lent.held.save(),
+            job_totals: if self.client.map().version() >= LOAD { load.save() } else { Vec::new() },
         })
     }
 
@@ -126,11 +134,13 @@ impl Adapter {
             removed: _,
             shared_memory,
             held,
+            job_totals,
         } = saved;
         let (client, in_use) = Client::restore(contact, client, attachments, deadline).await?;
         let adapter = Adapter::new(client.clone(), root, config);
         adapter.lent.inherit();
         adapter.lent.held.hold(held);
+        adapter.load.restore(job_totals);
         adapter.files.restore(files, |index| entry(&in_use.files, index).cloned())?;
         // The pages of a snapshot's file need no care.
         adapter

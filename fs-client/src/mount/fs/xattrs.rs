@@ -6,6 +6,7 @@ use bytes::Bytes;
 use rustix::fs::XattrFlags;
 use rustix::io::Errno;
 use wire::id::Ino;
+use wire::meta::load::JOB_TOTALS_XATTR;
 use wire::meta::{ACL_ACCESS, ACL_DEFAULT, XattrMode};
 use wire::status::FsError;
 
@@ -113,6 +114,9 @@ impl Adapter {
     ) {
         if attribute == CLUSTER_XATTR {
             return answer_xattr(reply, size, Ok(self.client.map().cluster.to_string().into()));
+        }
+        if attribute.starts_with(JOB_TOTALS_XATTR.as_bytes()) {
+            return answer_xattr(reply, size, self.load.read_attribute(attribute, uid));
         }
         if is_foreign(attribute) {
             return reply.error(Errno::OPNOTSUPP);

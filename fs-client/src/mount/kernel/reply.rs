@@ -15,6 +15,7 @@ use super::device::Device;
 use super::gate::Held;
 use super::interrupts::Interrupts;
 use super::notifier::Notifier;
+use crate::mount::tally::{Meter, Tally};
 
 /// A request that the kernel waits for. It gets exactly one reply.
 #[derive(Debug)]
@@ -77,12 +78,30 @@ pub(in crate::mount) struct Reply {
     /// The bytes of a request that a handover may interrupt and repeat.
     pub(super) repeatable: Option<Vec<u8>>,
     observer: Option<Box<dyn Observer>>,
+    meter: Option<Meter>,
 }
 
 impl Reply {
     pub(super) fn new(unique: u64, pid: u32, device: &Arc<Device>) -> Reply {
         let asked = PendingRequest { unique, device: device.clone(), answered: AtomicBool::new(false) };
-        Reply { asked: Arc::new(asked), pid, waits: None, repeatable: None, observer: None }
+        Reply { asked: Arc::new(asked), pid, waits: None, repeatable: None, observer: None, meter: None }
+    }
+
+    pub(in crate::mount) fn measured_by(mut self, meter: Option<Meter>) -> Reply {
+        self.meter = meter;
+        self
+    }
+
+    /// The tally for which the request counts.
+    pub(in crate::mount) fn tally(&self) -> Option<&Arc<Tally>> {
+        self.meter.as_ref().map(|meter| &meter.tally)
+    }
+
+    /// Counts the request, unless that has happened. See [`Meter::finish`].
+    fn finish_meter(&mut self, outcome: Option<u64>) {
+        if let Some(meter) = self.meter.take() {
+            meter.finish(outcome);
+        }
     }
 
     pub(in crate::mount) fn observed_by(mut self, observer: Box<dyn Observer>) -> Reply {
@@ -116,6 +135,7 @@ impl Reply {
     }
 
     fn send(mut self, parts: &[&[u8]]) -> bool {
+        self.finish_meter(Some(parts.iter().map(|part| part.len() as u64).sum()));
         // A killed process has had an error already.
         if let Some(mut observer) =
             self.observer.take().filter(|_| !self.asked.answered.load(Ordering::Acquire))
@@ -138,6 +158,7 @@ impl Reply {
     /// Replies with an error. The `ENOSYS` of a system call becomes `EIO`: see [`Reply::not_implemented`].
     pub(in crate::mount) fn error(mut self, mut errno: Errno) {
         self.observer = None;
+        self.finish_meter(None);
         if errno == Errno::NOSYS {
             tracing::warn!(
                 "a request has failed because this kernel lacks or forbids a system call of Linux 5.4"
@@ -225,7 +246,8 @@ impl Reply {
     }
 
     /// Replies with a count of bytes: written, copied, or needed for a value.
-    pub(in crate::mount) fn count(self, bytes: u32) {
+    pub(in crate::mount) fn count(mut self, bytes: u32) {
+        self.finish_meter(Some(bytes.into()));
         self.give(Output::default().u32(bytes).u32(0));
     }
 
@@ -268,6 +290,7 @@ impl Reply {
 impl Drop for Reply {
     fn drop(&mut self) {
         self.observer = None;
+        self.finish_meter(None);
         self.asked.error(Errno::IO);
         if let Some(interrupts) = self.waits.take() {
             interrupts.over(self.asked.unique);

@@ -92,6 +92,7 @@ pub(in crate::mount) async fn run(user: User<'_>, dir: Ino, call: Call) -> Outco
         }
         Call::Volume(request) => user.request(request).await.map(Answer::Volume),
         Call::Space { from } => super::space::measure(user, dir, from).await,
+        Call::Load => super::load::read(user).await,
         Call::Paths { snapshot, ino } => {
             user.require_root()?;
             Ok(Answer::Paths(user.client.paths_in_snapshot((dir, snapshot), ino).await?))

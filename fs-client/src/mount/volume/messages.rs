@@ -8,6 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use wire::id::{Ino, SnapshotId};
 use wire::meta::MAX_NAME_BYTES;
+use wire::meta::load::ClusterLoad;
 use wire::meta::volume::{SavedVersion, VolumeReply, VolumeRequest};
 
 use super::VolumeError;
@@ -31,6 +32,8 @@ pub(in crate::mount) enum Call {
     ChangedRanges { from: SnapshotId, to: SnapshotId, ino: Ino, bytes: Range<u64> },
     /// -> `Space`
     Space { from: SavedVersion },
+    /// -> `Load`
+    Load,
 }
 
 /// The reply to a call that has succeeded.
@@ -40,6 +43,7 @@ pub(in crate::mount) enum Answer {
     Paths(Vec<Bytes>),
     Ranges(Vec<Range<u64>>),
     Space { frees_bytes: BTreeMap<SnapshotId, u64>, next: Option<SavedVersion> },
+    Load(Box<ClusterLoad>),
 }
 
 /// What a program reads from the control file after its call.

@@ -7,10 +7,12 @@
 //! | `control` | the mount's side: the file that takes the calls |
 //! | `access` | which user may make which call |
 //! | `space` | both sides of the call that measures the snapshots |
+//! | `load` | both sides of the call that reads the load of the cluster |
 
 mod access;
 pub(super) mod control;
 mod error;
+mod load;
 mod messages;
 mod space;
 
@@ -36,6 +38,7 @@ use wire::meta::volume::{
 pub(super) use access::{JOB_PREFIX, User};
 pub(super) use control::{ControlHandle, SavedControl, controlled, look_up_control};
 pub use error::{Allowed, VolumeError};
+pub use load::cluster_load;
 use messages::{Answer, Outcome};
 pub(super) use messages::{CONTROL_NAME, Call, LONG_SNAPSHOTS_NAME, MARKER};
 

@@ -33,7 +33,7 @@ impl Volume {
     }
 }
 
-fn refusal(errno: Errno, text: &str) -> VolumeError {
+pub(super) fn refusal(errno: Errno, text: &str) -> VolumeError {
     VolumeError::Failed { errno: errno.raw_os_error(), text: text.to_owned() }
 }
 

@@ -1,0 +1,34 @@
+//! The call that reads the load of the cluster.
+//!
+//! 1. Only root gets the directories of other users. The mount names the user, and the call cannot (`tests`:
+//!    `top_names_the_job_that_creates_files`).
+
+use std::path::Path;
+
+use rustix::io::Errno;
+use wire::meta::load::ClusterLoad;
+use wire::version::LOAD;
+
+use super::messages::{Answer, Call, Outcome};
+use super::space::refusal;
+use super::{Dir, User, VolumeError, invalid_reply};
+
+/// The present load of the cluster that `dir` belongs to. Blocks.
+///
+/// # Errors
+/// The directory is on no mount of this release, the upgrade is not finalized, or the leader does not answer.
+pub fn cluster_load(dir: &Path) -> Result<ClusterLoad, VolumeError> {
+    match Dir::open(dir)?.call(&Call::Load)? {
+        Answer::Load(load) => Ok(*load),
+        other => Err(invalid_reply(other)),
+    }
+}
+
+pub(super) async fn read(user: User<'_>) -> Outcome {
+    if user.client.map().version() < LOAD {
+        let text = "mounts report their load only after the upgrade to 0.4.0 is finalized; see `brickyard upgrade status`";
+        return Err(refusal(Errno::OPNOTSUPP, text));
+    }
+    let paths_of = (user.uid != 0).then_some(user.uid);
+    Ok(Answer::Load(user.client.cluster_load(paths_of).await?))
+}
