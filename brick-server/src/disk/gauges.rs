@@ -86,8 +86,14 @@ impl Gauges {
         let reading = Reading { usage: disk.store.usage(), ..Reading::default() };
         let sampled = disk.store.service_time();
         let now = Instant::now();
-        let state =
-            State { reading, sampled, progress: 0, progressed: now, activity_since: now, activity_base: sampled };
+        let state = State {
+            reading,
+            sampled,
+            progress: 0,
+            progressed: now,
+            activity_since: now,
+            activity_base: sampled,
+        };
         Gauges { disk, state: Mutex::new(state), is_measuring: AtomicBool::new(false) }
     }
 

@@ -171,7 +171,8 @@ impl Mount {
         let (client, watched) = (adapter.client.clone(), point.clone());
         client.follow_mount(move || !watched.is_attached());
         let reporting = adapter.load.clone().keep_reporting(client.clone());
-        let upkeep = join3(adapter.interrupts().clone().watch(), adapter.lent.clone().follow_holders(), reporting);
+        let upkeep =
+            join3(adapter.interrupts().clone().watch(), adapter.lent.clone().follow_holders(), reporting);
         let watcher = Watcher(client.runtime().spawn(upkeep).abort_handle());
         let is_handed_over = AtomicBool::new(false);
         Mount { client, point, stop_timeout, adapter, server, is_handed_over, ended, _watcher: watcher }

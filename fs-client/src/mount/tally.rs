@@ -19,8 +19,12 @@ const MAX_INODES: usize = 8;
 /// How a request counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
-    Read { is_small: bool },
-    Write { syncs: bool },
+    Read {
+        is_small: bool,
+    },
+    Write {
+        syncs: bool,
+    },
     /// `copy_file_range`, which reads and writes.
     Copy,
     Flush,
@@ -96,7 +100,9 @@ impl Meter {
             Kind::Read { is_small } => {
                 IoCounts { reads: 1, read_bytes: bytes, small_reads: is_small.into(), ..time }
             }
-            Kind::Write { syncs } => IoCounts { writes: 1, written_bytes: bytes, flushes: syncs.into(), ..time },
+            Kind::Write { syncs } => {
+                IoCounts { writes: 1, written_bytes: bytes, flushes: syncs.into(), ..time }
+            }
             Kind::Copy => IoCounts { reads: 1, read_bytes: bytes, writes: 1, written_bytes: bytes, ..time },
             Kind::Flush => IoCounts { flushes: 1, ..time },
             Kind::Query | Kind::Change => IoCounts { metadata_ops: 1, ..time },

@@ -14,6 +14,7 @@ use std::sync::mpsc::{self, SyncSender};
 use std::time::Duration;
 
 use rustix::fs::{AtFlags, CWD, StatxFlags};
+use wire::meta::load::Workload;
 
 use super::process;
 
@@ -23,15 +24,6 @@ const ANCESTORS_MAX: usize = 256;
 const CGROUP_WITHIN: Duration = Duration::from_millis(200);
 /// How many requests can wait for a cgroup.
 const CGROUP_READS_MAX: usize = 16;
-
-/// What the scheduler runs.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Workload {
-    /// A task of a job. A job that is no array has the task 1.
-    Job { number: u64, task: u64 },
-    /// A VM, by its name.
-    Vm(String),
-}
 
 /// The workload of a thread. `None` if it has none, or has ended.
 ///
@@ -84,7 +76,7 @@ impl Status {
 }
 
 fn job(number: &str, task: &str) -> Option<Workload> {
-    Some(Workload::Job { number: number.parse().ok()?, task: task.parse().ok()? })
+    Some(Workload::Job { job: number.parse().ok()?, task: task.parse().ok()? })
 }
 
 fn of_label(link: &str) -> Option<Workload> {
@@ -137,7 +129,7 @@ mod tests {
 
     use super::*;
 
-    const JOB: Option<Workload> = Some(Workload::Job { number: 12, task: 3 });
+    const JOB: Option<Workload> = Some(Workload::Job { job: 12, task: 3 });
 
     #[test]
     fn only_a_trusted_ancestor_names_a_workload() {

@@ -297,7 +297,11 @@ impl Handler for Adapter {
             return self.answer_private(request, reply);
         }
         // A wait for a lock or for an event is no load.
-        let meter = if saved::is_open_ended(request) { None } else { self.load.begin(request, self.ino(request.node)) };
+        let meter = if saved::is_open_ended(request) {
+            None
+        } else {
+            self.load.begin(request, self.ino(request.node))
+        };
         let reply = reply.measured_by(meter);
         let guards = self.guards_of(request);
         if guards.is_empty() {

@@ -33,7 +33,9 @@ pub(super) fn of(operation: &Operation<'_>) -> Option<Kind> {
         O::Unlink { .. } | O::RmDir { .. } | O::Rename { .. } | O::SetAttr(_) => Kind::Change,
         O::SetXattr { .. } | O::RemoveXattr { .. } | O::SetLock { .. } => Kind::Change,
         O::FAllocate { .. } | O::LSeek { .. } | O::IoCtl { .. } => Kind::Change,
-        O::Release { .. } | O::ReleaseDir { .. } | O::Poll { .. } | O::Destroy | O::Unknown(_) => return None,
+        O::Release { .. } | O::ReleaseDir { .. } | O::Poll { .. } | O::Destroy | O::Unknown(_) => {
+            return None;
+        }
         O::Forget { .. } | O::BatchForget { .. } | O::Interrupt { .. } => return None,
     })
 }

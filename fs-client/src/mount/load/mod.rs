@@ -114,7 +114,8 @@ impl Load {
             return Some(Meter { tally, kind, ino, started });
         }
         let key = ThreadKey { number: request.pid, uid: request.uid };
-        Some(self.with_thread(key, started, workload::of, |thread| {
+        let classify = |number| workload::of(number).unwrap_or_default();
+        Some(self.with_thread(key, started, classify, |thread| {
             let kind = thread.queries.record(request.node, &request.operation, kind);
             Meter { tally: thread.tally.clone(), kind, ino, started }
         }))
@@ -229,7 +230,8 @@ mod tests {
         flush(&load, key, start + PID_UNUSED_FOR, job(4));
         let successor = Load::default();
         successor.restore(load.save());
-        let flushes: Vec<_> = successor.save().iter().map(|(task, counts)| (task.job, counts.flushes)).collect();
+        let flushes: Vec<_> =
+            successor.save().iter().map(|(task, counts)| (task.job, counts.flushes)).collect();
         assert_eq!(flushes, [(1, 2), (3, 1), (4, 1)]);
         assert_eq!(locked(&load.tallies).len(), 2, "the tally of job 1 is still listed");
     }

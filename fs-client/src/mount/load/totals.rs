@@ -86,7 +86,10 @@ mod tests {
         for job in (1..=MAX_TASKS as u64).chain([1, 99_999]) {
             totals.add(Task { job, task: 1 }, one);
         }
-        assert_eq!(["1.1", "1.1", "1.2", "2.1", "3.1"].map(|rest| writes(&mut totals, rest)), [2, 2, 0, 0, 1]);
+        assert_eq!(
+            ["1.1", "1.1", "1.2", "2.1", "3.1"].map(|rest| writes(&mut totals, rest)),
+            [2, 2, 0, 0, 1]
+        );
         assert!(read(&mut totals, "1.1.forget").unwrap().is_empty());
         assert_eq!(writes(&mut totals, "1.1"), 0);
         for invalid in ["", "1", "1.x", "1.1.1", ".forget", "-1.1"] {
