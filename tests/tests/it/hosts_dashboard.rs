@@ -8,6 +8,8 @@ use brickyard_tests::hosts::Process;
 use brickyard_tests::wait;
 use rustix::process::Signal;
 
+use crate::monitoring::PASSWORDS;
+
 const SITE: &str = "http://127.0.0.1:7080";
 const HOSTILE: &str = "<script>\"'&";
 const QUEUES: &str = "[[queue]]\nname = 'main.q'\nhosts = ['node*']\nslots = 3\nsubordinates = ['idle.q']\n\
@@ -80,7 +82,7 @@ fn visit_all(browser: &Browser<'_>, disk_server: &str) -> Result<()> {
     browser.follow(HOSTILE, "Queue main.q")?;
     browser.until_shown(&["node0 42 <b>", "node1 no value"])?;
     browser.follow("node0", "Host node0")?;
-    browser.until_shown(&["State up", "filler root r", "There are no VMs."])?;
+    browser.until_shown(&["State up", "filler root running", "There are no VMs."])?;
     until_legend(browser, "host:node0", HOSTILE, "value 42 <b>")?;
     browser.eval("(range.value = 86400, range.dispatchEvent(new Event('change')))")?;
     wait::until_true("the charts show a day", LIMIT, || {
@@ -91,8 +93,8 @@ fn visit_all(browser: &Browser<'_>, disk_server: &str) -> Result<()> {
     browser.follow("main.q", "Queue main.q")?;
     browser.follow("node1", "Host node1")?;
     browser.until_shown(&[
-        "2.1 sweep nobody r",
-        "2.2 sweep nobody r",
+        "2.1 sweep nobody running",
+        "2.2 sweep nobody running",
         "guest root running node1 1 64 MiB blank",
         "main.q 3 of 3",
     ])?;
@@ -100,9 +102,9 @@ fn visit_all(browser: &Browser<'_>, disk_server: &str) -> Result<()> {
     browser.follow("Jobs", "Jobs")?;
     browser.until_shown(&[
         "idle.q@node0",
-        "2.3-5:1 sweep nobody qw",
+        "2.3-5:1 sweep nobody waiting",
         "cannot run in main.q@node1 because",
-        "4 <script>&amp root hqw",
+        "4 <script>&amp root held",
         "held by the user",
     ])?;
     browser.follow("Usage", "Usage")?;
@@ -113,7 +115,8 @@ fn visit_all(browser: &Browser<'_>, disk_server: &str) -> Result<()> {
         "Chains complete 0 of",
         " dead ",
         " alive ",
-        "offline",
+        "0 serving",
+        "1 offline",
         ":7000 leader",
     ])?;
     browser.follow(disk_server, &format!("Host {disk_server}"))?;
@@ -131,6 +134,60 @@ fn visit_all(browser: &Browser<'_>, disk_server: &str) -> Result<()> {
     browser.follow("Cluster", "Cluster")
 }
 
+fn visit_details(browser: &Browser<'_>) -> Result<()> {
+    let has_whole_ticks = "[...plots].filter(([area]) => area.parentElement.dataset.series.includes('jobs_running'))\
+                           .map(([, plot]) => plot.axes[1]._splits.every(Number.isInteger)).join()";
+    until_legend(browser, "cluster", "Jobs", "running 3")?;
+    ensure!(browser.eval(has_whole_ticks)? == "true");
+    browser.follow("Jobs", "Jobs")?;
+    browser.follow("4", "Job 4")?;
+    browser.until_shown(&["State held", "held by the user", "Name <script>&amp"])?;
+    browser.follow("Jobs", "Jobs")?;
+    browser.follow("2.1", "Job 2.1")?;
+    browser.until_shown(&["State running", "Hosts node1", "CPU time"])?;
+    browser.follow("2", "Job 2")?;
+    browser.until_shown(&["running 2 waiting 3", "cannot run in main.q@node1 because"])?;
+    browser.follow("Jobs", "Jobs")?;
+    browser.follow("ended", "Jobs")?;
+    browser.until_shown(&["1 done root completed"])?;
+    browser.follow("1", "Job 1")?;
+    browser.until_shown(&["How it ended It exited with status 0."])?;
+    browser.follow("VMs", "Virtual machines")?;
+    browser.follow("guest", "VM guest")?;
+    browser.until_shown(&["State running", "Memory 64 MiB", "Memory of QEMU", "Host node1"])
+}
+
+/// Each name would add an element `u` if it became markup.
+fn names_stay_text(fleet: &Fleet, browser: &Browser<'_>) -> Result<()> {
+    let node = &fleet.nodes[0];
+    node.sh(&format!(
+        "mkdir '<u>dir'; touch '<u>dir/a'; chown 4711 '<u>dir/a'; brickyard volume create '<u>dir'
+         brickyard quota set '<u>dir' --files 9; brickyard snapshot create '<u>dir' first
+         brickyard sbatch -H -J '<u>job' -D '<u>dir' --wrap true
+         tail -n 1 {ROOT}/accounting | awk -F: -v OFS=: '{{ $4 = \"<u>user\"; $6 = 900; print }}' >line
+         cat line >>{ROOT}/accounting"
+    ))?;
+    node.write("/srv/users", PASSWORDS)?;
+    let options = format!("{} --listen 127.0.0.1:7081 --passwords /srv/users", fleet.credential());
+    let mut dashboard = node.machine.process(&format!("dashboard --root {ROOT} {options}"));
+    dashboard.start()?;
+    let root = node.sh("stat -c %i '<u>dir'")?;
+    for (page, texts) in [
+        ("jobs/5", ["Name <u>job", "<u>dir/slurm-5.out"]),
+        ("jobs/900", ["User <u>user", "State completed"]),
+        ("jobs?state=ended", ["900 done <u>user", "1 done root"]),
+        ("volumes", ["/work/<u>dir ready 1 off", "4711 0 B 1"]),
+        (format!("volumes/{}", root.trim()).as_str(), ["Volume /work/<u>dir", "root manual"]),
+    ] {
+        browser.open(&format!("http://ann:secret@127.0.0.1:7081/{page}"))?;
+        browser.until_shown(&texts)?;
+        ensure!(browser.eval("document.querySelector('u') === null")? == true, "/{page}");
+    }
+    browser.open(SITE)?;
+    node.sh("brickyard scancel 5")?;
+    dashboard.stop()
+}
+
 /// No page is wider than the screen, and none has a script that a user has named.
 fn check_layout(browser: &Browser<'_>) -> Result<()> {
     let pages = [
@@ -139,6 +196,11 @@ fn check_layout(browser: &Browser<'_>) -> Result<()> {
         "hosts",
         "hosts/node0",
         "jobs",
+        "jobs?state=ended",
+        "jobs/1",
+        "jobs/2",
+        "jobs/4",
+        "vms/guest",
         "usage",
         "storage",
         "services",
@@ -167,7 +229,9 @@ fn the_pages_show_the_cluster_and_its_failures() -> Result<()> {
     let mut dashboard = fleet.start_dashboard(0, "")?;
     let browser = Browser::start(&fleet.nodes[0])?;
     visit_all(&browser, &fleet.storage.bricks[0].host().label())?;
+    visit_details(&browser)?;
     check_layout(&browser)?;
+    names_stay_text(&fleet, &browser)?;
 
     browser.open(SITE)?;
     fleet.nodes[0].sh("brickyard qdel 4")?;
