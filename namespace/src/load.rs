@@ -163,7 +163,7 @@ fn of_consumers(reports: &[Arc<Received>]) -> ClusterLoad {
     }
     rows.sort_by_key(|(_, _, rates)| rates.weight());
     // The last row of a consumer has its busiest host.
-    let mut host_of = BTreeMap::new();
+    let mut host_of = BTreeMap::<&Consumer, &String>::new();
     host_of.extend(rows.iter().map(|&(consumer, host, _)| (consumer, host)));
     let consumers = top(rows.iter().map(|&(consumer, _, rates)| (consumer, rates)), MAX_ROWS);
     let consumers = consumers.into_iter().map(|(consumer, rates)| ConsumerLoad {

@@ -50,6 +50,7 @@ mod service_glimpses;
 mod service_helpers;
 mod service_host_tokens;
 mod service_jobs;
+mod service_load;
 mod service_locks;
 mod service_open_files;
 mod service_read_leases;
