@@ -18,7 +18,7 @@ use crate::roles::{Launch, brick, namespace, scheduler, up};
 use crate::term::errors;
 use crate::term::help::{self, Group};
 use crate::term::logging::{self, LogOptions};
-use crate::user::{clone, ha, quota, snapshot, trash, volume, warm, watch};
+use crate::user::{clone, ha, quota, snapshot, top, trash, volume, warm, watch};
 use crate::{install, monitor, node_admin, setup, upgrade, vms};
 
 /// The text of `--version`. The number is the newest protocol version that the program speaks.
@@ -28,7 +28,7 @@ static VERSION: LazyLock<String> =
 /// The commands in the order of `--help` (`every_command_is_in_one_group`).
 const GROUPS: &[Group] = &[
     Group { heading: "Set up a cluster", commands: "setup join leave token up install" },
-    Group { heading: "Watch the cluster", commands: "status health dashboard alert metric stuck session" },
+    Group { heading: "Watch the cluster", commands: "status top health dashboard alert metric stuck session" },
     Group { heading: "Work with files", commands: "quota trash clone warm volume snapshot watch ha" },
     Group { heading: "Administer storage", commands: "pool class check backup restore mirror salvage" },
     Group {
@@ -113,6 +113,11 @@ enum Command {
     Class(classes::Command),
     /// Show pools, bricks, chains and mounts of a running cluster
     Status(ClusterOptions),
+    /// Show the jobs, VMs, users, hosts, directories and disks with the most I/O
+    ///
+    /// On a terminal it refreshes every 2 s until Ctrl-C. Otherwise it prints once. It reads the figures of the whole
+    /// cluster through a mount. Only root sees the directories of other users.
+    Top(top::Options),
     /// List the processes that wait for a lock, and the lock holders
     ///
     /// The locks of a failed host expire automatically. To break a lock that a running process does not release, run
@@ -310,6 +315,7 @@ pub fn run(args: Vec<OsString>, launch: fn(Launch, &LogOptions) -> Result<ExitCo
         Command::Pool(command) => pools::run(command),
         Command::Class(command) => classes::run(command),
         Command::Status(options) => status::run(&options),
+        Command::Top(options) => top::run(&options),
         Command::Stuck(options) => stuck::run(&options),
         Command::Session(command) => sessions::run(command),
         Command::Upgrade(command) => upgrade::run(command),

@@ -4,6 +4,7 @@ pub mod clone;
 pub mod ha;
 pub mod quota;
 pub mod snapshot;
+pub mod top;
 pub mod trash;
 pub mod volume;
 pub mod warm;

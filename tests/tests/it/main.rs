@@ -111,6 +111,7 @@ mod snapshot_tools;
 mod snapshots;
 mod sparse;
 mod suites;
+mod top;
 mod trash;
 mod trees;
 mod tutorial;
