@@ -28,7 +28,10 @@ static VERSION: LazyLock<String> =
 /// The commands in the order of `--help` (`every_command_is_in_one_group`).
 const GROUPS: &[Group] = &[
     Group { heading: "Set up a cluster", commands: "setup join leave token up install" },
-    Group { heading: "Watch the cluster", commands: "status top health dashboard alert metric stuck session" },
+    Group {
+        heading: "Watch the cluster",
+        commands: "status top health dashboard alert metric stuck session",
+    },
     Group { heading: "Work with files", commands: "quota trash clone warm volume snapshot watch ha" },
     Group { heading: "Administer storage", commands: "pool class check backup restore mirror salvage" },
     Group {

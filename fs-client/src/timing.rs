@@ -59,7 +59,7 @@ pub(crate) const PERMISSIONS_APPLIED_WITHIN: Duration = Duration::from_secs(2);
 pub(crate) const REQUEST_ARRIVES_WITHIN: Duration = Duration::from_secs(60);
 
 /// Assumes that the kernel does not reuse a process number within this time. Otherwise a new process can have the guards
-/// of an old one, or lack its own ("Locks and guards").
+/// of an old one, or lack its own ("Locks and guards"). Its requests can also count for the old one's job.
 pub(crate) const PID_UNUSED_FOR: Duration = Duration::from_secs(1);
 
 /// An operation runs under a delegation only if the namespace has answered within this time. For so long, a partitioned

@@ -25,7 +25,8 @@ const DEFAULT_ROWS: usize = 10;
 const TABLES: usize = 6;
 /// Moves the cursor to the top, and clears the screen.
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[J";
-const RATE_COLUMNS: [&str; 7] = [">READ/S", ">WRITE/S", ">CALLS/S", ">META/S", ">FLUSH/S", ">POLL/S", ">LATENCY"];
+const RATE_COLUMNS: [&str; 7] =
+    [">READ/S", ">WRITE/S", ">CALLS/S", ">META/S", ">FLUSH/S", ">POLL/S", ">LATENCY"];
 
 /// Options of `brickyard top`.
 #[derive(Debug, Clone, Args)]
@@ -115,7 +116,8 @@ fn rate_table(titles: &[&str], rows: impl Iterator<Item = (IoCounts, Vec<String>
     let mut is_empty = true;
     for (rates, names) in rows {
         let sizes = [rates.read_bytes, rates.written_bytes].map(size);
-        let calls = [rates.calls(), rates.metadata_ops, rates.flushes, rates.polls].map(|rate| rate.to_string());
+        let calls =
+            [rates.calls(), rates.metadata_ops, rates.flushes, rates.polls].map(|rate| rate.to_string());
         let names = names.iter().map(|name| plain(name));
         table.row(sizes.into_iter().chain(calls).chain([latency(&rates)]).chain(names));
         is_empty = false;
@@ -164,11 +166,16 @@ fn summary(total: &IoCounts) -> String {
     }
     let read = size(total.read_bytes);
     let written = size(total.written_bytes);
-    format!("Read {read}/s, written {written}/s, {} calls/s, mean latency {}\n", total.calls(), latency(total))
+    format!(
+        "Read {read}/s, written {written}/s, {} calls/s, mean latency {}\n",
+        total.calls(),
+        latency(total)
+    )
 }
 
 fn as_json(load: &ClusterLoad, names: &JobNames) -> String {
-    let of_user = |uid: u32, rates: &IoCounts| json!({ "uid": uid, "user": users::label(uid), "per_second": rates });
+    let of_user =
+        |uid: u32, rates: &IoCounts| json!({ "uid": uid, "user": users::label(uid), "per_second": rates });
     let mut jobs = Vec::new();
     let mut vms = Vec::new();
     for row in &load.consumers {
@@ -213,7 +220,8 @@ fn as_json(load: &ClusterLoad, names: &JobNames) -> String {
         "disks": disks.collect::<Value>(),
     });
     // JSON allows the control characters above U+001F in a string.
-    let escaped = |char: char| if char.is_control() { format!("\\u{:04x}", u32::from(char)) } else { char.into() };
+    let escaped =
+        |char: char| if char.is_control() { format!("\\u{:04x}", u32::from(char)) } else { char.into() };
     all.to_string().chars().map(escaped).collect()
 }
 
@@ -234,11 +242,18 @@ mod tests {
             |workload| ConsumerLoad { consumer: Consumer { uid: 0, workload }, host: NAME.to_owned(), rates };
         let load = ClusterLoad {
             total: rates,
-            consumers: vec![consumer(Workload::Job { job: 7, task: 2 }), consumer(Workload::Vm(NAME.to_owned()))],
+            consumers: vec![
+                consumer(Workload::Job { job: 7, task: 2 }),
+                consumer(Workload::Vm(NAME.to_owned())),
+            ],
             users: vec![(0, rates)],
             hosts: vec![(NAME.to_owned(), rates)],
             directories: vec![DirectoryLoad { path: NAME.into(), uid: 0, rates }],
-            disks: vec![DiskLoad { brick: BrickId(3), host: NAME.to_owned(), activity: DiskActivity::default() }],
+            disks: vec![DiskLoad {
+                brick: BrickId(3),
+                host: NAME.to_owned(),
+                activity: DiskActivity::default(),
+            }],
         };
         let names = JobNames::from([(7, Some(NAME.to_owned()))]);
         let text = as_text(&load, &names, DEFAULT_ROWS);

@@ -69,7 +69,8 @@ async fn restricted_client_neither_forges_load_nor_reads_paths() {
     let secret = trusted.mkdir(Ino::ROOT, "secret").await;
     let node = NodeId([7; 16]);
     let restrictions = Restrictions { read_only: false, no_root: true, dir: Some(own) };
-    let guest = connect(&cluster, &cluster.authority.issue_restricted(node, restrictions).unwrap(), node).await;
+    let guest =
+        connect(&cluster, &cluster.authority.issue_restricted(node, restrictions).unwrap(), node).await;
 
     report(&trusted, 5, 10, &[secret]).await.unwrap();
     report(&guest, 0, 99, &[own, secret]).await.unwrap();

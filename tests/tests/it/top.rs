@@ -32,7 +32,8 @@ fn top_names_the_job_that_creates_files() -> Result<()> {
     for dir in [&work, &work.join(BUSY_DIR)] {
         chown(dir, Some(NOBODY), Some(NOBODY))?;
     }
-    let run = |uid: u32| Run::as_user(uid, &program).env("BRICKYARD_ROOT", cluster.mount()).env("HOME", &work);
+    let run =
+        |uid: u32| Run::as_user(uid, &program).env("BRICKYARD_ROOT", cluster.mount()).env("HOME", &work);
     let submit = |args: [&str; 2], script: &str| -> Result<String> {
         let options = ["qsub", "-terse", "-cwd", "-j", "y", "-o", "/dev/null"];
         Ok(run(NOBODY).cwd(&work).args(options).args(args).stdin(script).ok()?.text())
