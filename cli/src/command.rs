@@ -9,8 +9,8 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use wire::version::PROTOCOL_VERSION;
 
 use crate::admin::{
-    backup, bricks, check, classes, credentials, import_slurm, masters, mirror, pools, salvage, servers,
-    services, sessions, status, stuck, token,
+    backup, bricks, check, classes, credentials, import_slurm, io_limits, masters, mirror, pools, salvage,
+    servers, services, sessions, status, stuck, token,
 };
 use crate::connect::connection::ClusterOptions;
 use crate::connect::control_directory::advise;
@@ -36,7 +36,7 @@ const GROUPS: &[Group] = &[
     Group { heading: "Administer storage", commands: "pool class check backup restore mirror salvage" },
     Group {
         heading: "Administer hosts and users",
-        commands: "user node host service credential upgrade import-slurm",
+        commands: "user io node host service credential upgrade import-slurm",
     },
     Group { heading: "Run virtual machines", commands: "vm image cluster lab" },
     Group {
@@ -136,6 +136,9 @@ enum Command {
     /// Show and set the quotas of directories and users
     #[command(subcommand)]
     Quota(quota::Command),
+    /// Limit the I/O of a job or a user while it runs
+    #[command(subcommand)]
+    Io(io_limits::Command),
     /// Verify the namespace and all bricks of a running cluster against each other
     ///
     /// Exit code 0: consistent; 1: the listed problems were found; 2: the check failed; 3: consistent after corrupt
@@ -323,6 +326,7 @@ pub fn run(args: Vec<OsString>, launch: fn(Launch, &LogOptions) -> Result<ExitCo
         Command::Session(command) => sessions::run(command),
         Command::Upgrade(command) => upgrade::run(command),
         Command::Quota(command) => quota::run(command),
+        Command::Io(command) => io_limits::run(command),
         Command::Check(options) => check::run(&options),
         Command::Salvage(options) => salvage::run(&options),
         Command::Watch(options) => watch::run(&options),
@@ -464,6 +468,10 @@ mod tests {
             ("brickyard class create a --cred c --pool p --cold q --after 30", &["s, m, h or d"]),
             ("brickyard brick set-class ssd --cred c", &["<BRICK>"]),
             ("brickyard brick remove 1 --lose-data --cred c", &["--force"]),
+            ("brickyard io limit --job 1 --cred c", &["--bytes <RATE>", "--operations <RATE>"]),
+            ("brickyard io limit --bytes 1M --cred c", &["--job <N>", "--user <NAME>"]),
+            ("brickyard io limit --job 1 --bytes 100 --cred c", &["1M or more"]),
+            ("brickyard io limit --user root --bytes 1M --cred c", &["root cannot be limited"]),
             ("brickyard mirror a", &["<TARGET>", "see \"brickyard mirror --help\""]),
             ("brickyard mirror a b --every 1s", &["10 s or more"]),
             ("brickyard mirror a b --every 1h --force", &["--every", "--force"]),

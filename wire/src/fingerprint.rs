@@ -9,7 +9,8 @@
 //! pools   last | class | n (pool) | n (group) | n (brick, length class) | nothing or last segment
 //! pool    number | length name | class | redundancy | next chain | current | n (table) | n (compact table)
 //! missed  n (chain, brick, epoch) | n (chain, n (first epoch, last epoch)); it follows the pools
-//! background  nothing | bytes per second, which are 0 in a pause; it comes last
+//! background  nothing | bytes per second, which are 0 in a pause; it follows `missed`
+//! limit   (0 job | 1 uid) | bytes per second or 0 | operations per second or 0; each limit follows `background`
 //! class   0 | 1 length name
 //! redundancy  0 copies 1 | 1 k 1 m 1 per host 1
 //! group   number | number | epoch | n (chain) | n (position 1, chain)
@@ -37,6 +38,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::endpoint::Endpoint;
 use crate::id::{ChainId, TableVersion};
+use crate::io_limit::IoTarget;
 use crate::map::{
     BrickInfo, Chain, ClusterMap, Group, MissedWrites, PoolRecord, Pools, Redundancy, ReplicaState,
 };
@@ -74,6 +76,7 @@ fn hash_input(map: &ClusterMap) -> Vec<u8> {
         pools,
         missed,
         background,
+        io_limits,
     } = map;
     let mut input = HashInput(Vec::new());
     input.bytes(&cluster.0);
@@ -126,6 +129,14 @@ fn hash_input(map: &ClusterMap) -> Vec<u8> {
         BackgroundRate::Normal => {}
         BackgroundRate::Limited { bytes_per_second } => input.number(bytes_per_second),
         BackgroundRate::Paused => input.number(0),
+    }
+    for limit in io_limits.iter() {
+        let target = match limit.target {
+            IoTarget::Job(number) => [0, number],
+            IoTarget::User(uid) => [1, uid.into()],
+        };
+        let rates = [limit.bytes_per_second, limit.operations_per_second].map(|rate| rate.unwrap_or(0));
+        target.into_iter().chain(rates).for_each(|number| input.number(number));
     }
     input.0
 }

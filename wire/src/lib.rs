@@ -16,7 +16,7 @@
 //! - [`leader`]: how a caller finds the namespace's leader
 //! - [`ping`]: whether a brick is reachable
 //! - [`publish`]: how a small file is replaced atomically
-//! - [`rate_limit`]: how background work limits its bytes per second
+//! - [`rate_limit`], [`io_limit`]: the limits on background work, and on jobs and users
 //!
 //! This crate makes no decisions about files or bricks, and stores no file data.
 //!
@@ -41,6 +41,7 @@ pub mod handshake;
 pub mod high_water;
 pub mod host_token;
 pub mod id;
+pub mod io_limit;
 pub mod job;
 pub mod join;
 pub mod layer;

@@ -27,6 +27,7 @@ use crate::handshake::{Identity, Role};
 use crate::id::{
     BootId, BrickId, ChainEpoch, ChainId, ClusterId, MapEpoch, NodeId, PoolId, StoreId, TableVersion,
 };
+use crate::io_limit::IoLimit;
 use crate::rate_limit::BackgroundRate;
 use crate::version::{FORMAT_BASE, Since};
 
@@ -191,6 +192,8 @@ pub struct ClusterMap {
     pub missed: Since<5, MissedWrites>,
     /// The administrator's limit on background work.
     pub background: Since<5, BackgroundRate>,
+    /// The administrator's limits on jobs and users, sorted by target.
+    pub io_limits: Since<5, Vec<IoLimit>>,
 }
 
 fn serialize_finalized<S: Serializer>(version: &Since<4, Option<u16>>, to: S) -> Result<S::Ok, S::Error> {
@@ -217,6 +220,7 @@ impl ClusterMap {
             pools: Since::default(),
             missed: Since::default(),
             background: Since::default(),
+            io_limits: Since::default(),
         }
     }
 

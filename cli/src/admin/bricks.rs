@@ -147,7 +147,7 @@ fn require_orders(map: &ClusterMap) -> Result<()> {
 }
 
 /// Sends an order. Returns why it was rejected, if it was.
-async fn order(admin: &Admin, order: Order) -> Result<Option<BrickRejection>> {
+pub(super) async fn order(admin: &Admin, order: Order) -> Result<Option<BrickRejection>> {
     require_orders(&admin.map().await?)?;
     match admin.cluster(ClusterRequest::Order(wire::version::Added(order))).await? {
         ClusterReply::Done => Ok(None),

@@ -17,6 +17,7 @@ mod handles;
 pub mod handover;
 mod handover_attributes;
 mod held;
+mod io_limits;
 mod json;
 mod kernel;
 mod lent;

@@ -151,6 +151,11 @@ impl Client {
         self.rpc().map()
     }
 
+    /// A receiver of the newest cluster map.
+    pub(crate) fn map_changes(&self) -> tokio::sync::watch::Receiver<Arc<ClusterMap>> {
+        self.rpc().session.map_changes()
+    }
+
     /// The runtime its work runs on.
     pub fn runtime(&self) -> &Handle {
         &self.rpc().runtime

@@ -17,7 +17,10 @@ use super::dir::DirHandle;
 use super::guards::{ProcessTrees, is_guard_attribute};
 use super::handles::Handles;
 use super::handover_attributes;
-use super::kernel::{Handler, InitOptions, Interrupts, KernelPages, Notifier, Operation, Reply, Request};
+use super::io_limits::{Charge, IoLimits};
+use super::kernel::{
+    Delay, Handler, InitOptions, Interrupts, KernelPages, Notifier, Operation, Reply, Request,
+};
 use super::lent::Lent;
 use super::load::Load;
 use super::lookups::{Caller, Lookups};
@@ -71,6 +74,7 @@ pub(crate) struct Adapter {
     interrupts: Arc<Interrupts>,
     pub(super) handovers: handover_attributes::Requests,
     pub(super) load: Arc<Load>,
+    io_limits: Arc<IoLimits>,
 }
 
 /// Unwraps a result, or replies with its error and returns.
@@ -176,6 +180,7 @@ impl Adapter {
             interrupts,
             handovers: handover_attributes::Requests::default(),
             load: Arc::default(),
+            io_limits: Arc::default(),
         }
     }
 
@@ -263,6 +268,20 @@ impl Adapter {
         });
     }
 
+    /// Applies the I/O limits of the cluster map until the mount is about to end.
+    fn follow_io_limits(&self) {
+        let limits = self.io_limits.clone();
+        let maps = self.client.map_changes();
+        let mut ending = self.ending.subscribe();
+        self.client.runtime().spawn(async move {
+            tokio::select! {
+                () = limits.follow(maps) => {}
+                _ = ending.wait_for(|is_ending| *is_ending) => {}
+            }
+            limits.set(&[]);
+        });
+    }
+
     pub(super) fn statfs(&self, ino: Ino, reply: Reply) {
         self.spawn(reply, |client, reply| async move {
             match client.statfs(ino).await {
@@ -277,6 +296,7 @@ impl Handler for Adapter {
     fn begin(&self, kernel: Notifier, maps_direct: bool, invalidates: bool) {
         self.maps_direct.store(maps_direct, Ordering::Relaxed);
         self.kernel.notifier.get_or_init(|| kernel.clone());
+        self.follow_io_limits();
         if invalidates {
             let (pages, lent, mut ending) = (self.pages.clone(), self.lent.clone(), self.ending.subscribe());
             self.client.runtime().spawn(async move {
@@ -308,6 +328,22 @@ impl Handler for Adapter {
             return self.dispatch(request, reply);
         }
         or_reply!(reply, Scope::enter(guards)).run(|| self.dispatch(request, reply));
+    }
+
+    fn may_delay(&self) -> bool {
+        self.io_limits.has_any()
+    }
+
+    fn delay(&self, request: &Request<'_>) -> Option<Delay> {
+        let charge = Charge::of(&request.operation)?;
+        if saved::is_open_ended(request) || self.kernel.is_own_thread(request.pid) {
+            return None;
+        }
+        let generation = self.io_limits.generation();
+        let until = self.io_limits.charge(request.uid, self.load.job_of(request), charge)?;
+        let limits = self.io_limits.clone();
+        let must_end = Box::new(move || limits.generation() != generation);
+        Some(Delay { runtime: self.client.runtime().clone(), until, must_end })
     }
 
     fn forget(&self, node: u64, lookups: u64) {

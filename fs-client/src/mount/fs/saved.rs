@@ -86,6 +86,8 @@ impl Adapter {
             ending: _,
             interrupts: _,
             handovers: _,
+            // The successor has the limits from the map.
+            io_limits: _,
             // Without it, the kernel repeats its lookups.
             lookups: _,
             // Caches.

@@ -4,7 +4,7 @@
 //! 2. The gate is sealed only while no notification can be waiting for a page, and none starts afterwards
 //!    (`a_notification_and_the_seal_exclude_each_other`). Such a wait may need a request that the gate holds.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
@@ -18,6 +18,24 @@ pub(super) struct Held {
     pub(super) bytes: Vec<u8>,
 }
 
+/// The number of things that are under way.
+#[derive(Debug, Default)]
+pub(super) struct Count(AtomicUsize);
+
+impl Count {
+    pub(super) fn enter(&self) {
+        self.0.fetch_add(1, Ordering::SeqCst);
+    }
+
+    pub(super) fn leave(&self) {
+        self.0.fetch_sub(1, Ordering::SeqCst);
+    }
+
+    pub(super) fn is_zero(&self) -> bool {
+        self.0.load(Ordering::SeqCst) == 0
+    }
+}
+
 /// The gate of one connection.
 #[derive(Debug, Default)]
 pub(super) struct Gate {
@@ -27,6 +45,10 @@ pub(super) struct Gate {
     is_parking: AtomicBool,
     state: Mutex<State>,
     changed: Condvar,
+    /// The requests that were read, and wait for an I/O limit.
+    pub(super) delayed: Count,
+    /// The running notifications and own calls that can wait for the lock of an inode.
+    pub(super) lock_waits: Count,
 }
 
 #[derive(Debug, Default)]
@@ -96,6 +118,12 @@ impl Gate {
 
     pub(super) fn is_invalidating(&self) -> bool {
         locked(&self.state).invalidations > 0
+    }
+
+    /// Whether a handover, a notification or an own call may be waiting for a delayed request.
+    pub(super) fn needs_all_requests(&self) -> bool {
+        let is_holding = *self.is_holding();
+        is_holding || !self.lock_waits.is_zero() || self.is_invalidating()
     }
 
     /// Rule 2. Returns whether the gate is sealed.

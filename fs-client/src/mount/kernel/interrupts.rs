@@ -201,7 +201,7 @@ impl Interrupts {
 }
 
 /// Whether a thread is about to end, whatever it does.
-fn is_dying(pid: u32) -> bool {
+pub(super) fn is_dying(pid: u32) -> bool {
     if pid == 0 {
         return false;
     }

@@ -9,6 +9,7 @@
 
 mod abi;
 mod attach;
+mod delay;
 mod device;
 mod gate;
 mod inodes;
@@ -26,6 +27,7 @@ pub(super) use abi::{
     VOLUME_CALL_BYTES, WATCH_FROM, WATCH_POSITION,
 };
 pub(super) use attach::{InitOptions, Options, attach, attach_dead};
+pub(super) use delay::Delay;
 pub(super) use device::{open as open_device, volume_call};
 pub use device::{watch_from, watch_position};
 pub(super) use interrupts::Interrupts;

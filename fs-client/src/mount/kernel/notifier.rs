@@ -87,11 +87,14 @@ impl Notifier {
     /// A thread cannot be killed in that wait. It therefore keeps none of the descriptors from which requests are read,
     /// and the end of this process fails the request that holds the lock.
     fn on_own_thread(&self, send: impl FnOnce(&Device) -> io::Result<()> + Send) -> io::Result<()> {
-        std::thread::scope(|scope| {
+        self.0.gate.lock_waits.enter();
+        let sent = std::thread::scope(|scope| {
             let send = move || send(&self.0.leave_other_descriptors()?);
             let thread = std::thread::Builder::new().spawn_scoped(scope, send)?;
             thread.join().map_err(|_| io::Error::other("the thread has panicked"))?
-        })
+        });
+        self.0.gate.lock_waits.leave();
+        sent
     }
 
     fn tell(&self, code: u32, what: &Output) -> bool {

@@ -149,7 +149,12 @@ impl KernelPages {
     ) -> io::Result<JoinHandle<()>> {
         let (kernel, point) = self.notifier.get().zip(self.point.get()).ok_or(io::ErrorKind::NotConnected)?;
         let (connection, point) = ((kernel.0.as_fd().as_raw_fd(), self.root), point.clone());
-        self.threads.spawn(move || work(open(&point, connection, open_below)))
+        let gate = kernel.0.gate.clone();
+        self.threads.spawn(move || {
+            gate.lock_waits.enter();
+            work(open(&point, connection, open_below));
+            gate.lock_waits.leave();
+        })
     }
 
     fn drop_until_blocked(&self, ino: Ino, range: Range<u64>, patience: Duration) {

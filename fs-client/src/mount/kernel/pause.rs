@@ -63,7 +63,8 @@ impl Server {
 
     /// Whether no request but this one is being handled.
     pub(in crate::mount) fn handles_only(&self, request: SavedReply) -> bool {
-        self.dispatcher.interrupts.has_only(request.unique)
+        // In this order, because a delayed request stops counting only after its handler has registered it.
+        self.dispatcher.gate().delayed.is_zero() && self.dispatcher.interrupts.has_only(request.unique)
     }
 
     /// Blocks further notifications that can wait for a page. Returns false, and does nothing, while one runs.

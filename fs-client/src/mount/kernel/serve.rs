@@ -11,6 +11,7 @@ use wire::fair::Requester;
 
 use super::abi::{self, Input};
 use super::attach::{Agreed, Connection};
+use super::delay::Delay;
 use super::device::{Device, Received};
 use super::gate::{Gate, Held};
 use super::interrupts::Interrupts;
@@ -28,6 +29,12 @@ pub(in crate::mount) trait Handler: std::fmt::Debug + Send + Sync + 'static {
 
     /// Answers a request, now or later.
     fn handle(&self, request: &Request<'_>, reply: Reply);
+
+    /// Whether [`Handler::delay`] can return a wait. This must be cheap.
+    fn may_delay(&self) -> bool;
+
+    /// Counts a new request against the I/O limits, and returns its wait if it has one.
+    fn delay(&self, request: &Request<'_>) -> Option<Delay>;
 
     /// The kernel has dropped so many of the entries that it got for a node.
     fn forget(&self, node: u64, lookups: u64);
@@ -129,7 +136,11 @@ impl Dispatcher {
     }
 
     /// Reads requests until the mount ends.
-    fn listen(&self, device: &Arc<Device>, (standby, number): (&Standby, usize)) -> io::Result<()> {
+    fn listen(
+        self: &Arc<Self>,
+        device: &Arc<Device>,
+        (standby, number): (&Standby, usize),
+    ) -> io::Result<()> {
         let mut buffer = vec![0; self.max_write as usize + abi::MOST_ARGUMENTS];
         loop {
             if standby.is_surplus(number, Instant::now) {
@@ -142,7 +153,9 @@ impl Dispatcher {
                 Received::Request(len) => {
                     standby.took_request();
                     let is_holding = device.gate.is_holding();
-                    self.dispatch(device, &buffer[..len], *is_holding);
+                    if *is_holding || !self.delay(device, &buffer[..len]) {
+                        self.dispatch(device, &buffer[..len], *is_holding);
+                    }
                 }
                 Received::Nothing => {}
                 Received::End => return Ok(()),
@@ -157,7 +170,7 @@ impl Dispatcher {
         }
     }
 
-    fn dispatch(&self, device: &Arc<Device>, bytes: &[u8], is_holding: bool) {
+    pub(super) fn dispatch(&self, device: &Arc<Device>, bytes: &[u8], is_holding: bool) {
         let hold = || device.gate.queue(Held { device: device.number, bytes: bytes.to_vec() });
         match Request::parse(bytes, self.agreed.flags) {
             // These three take no answer.

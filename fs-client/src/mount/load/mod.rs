@@ -121,6 +121,15 @@ impl Load {
         }))
     }
 
+    /// The number of the job that the thread of a request belongs to.
+    pub(super) fn job_of(&self, request: &Request<'_>) -> Option<u64> {
+        let key = ThreadKey { number: request.pid, uid: request.uid };
+        self.with_thread(key, Instant::now(), workload::of, |thread| match thread.tally.consumer.workload {
+            Workload::Job { job, .. } => Some(job),
+            Workload::Other | Workload::Vm(_) => None,
+        })
+    }
+
     fn with_thread<T>(
         &self,
         key: ThreadKey,

@@ -154,6 +154,11 @@ pub fn order(txn: &mut Txn<'_>, order: &Order) -> TxnResult<Option<BrickRejectio
             *txn.change_map().background = *rate;
             Ok(None)
         }
+        Order::LimitIo(limit) => {
+            let limits = limit.applied_to(&txn.map.io_limits).ok_or(Status::Malformed)?;
+            *txn.change_map().io_limits = limits;
+            Ok(None)
+        }
     }
 }
 

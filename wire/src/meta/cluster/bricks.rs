@@ -225,6 +225,8 @@ pub enum Order {
     },
     /// Pauses, limits or resumes background work.
     Background(crate::rate_limit::BackgroundRate),
+    /// Sets the I/O limit of a job or a user. A limit without rates removes it.
+    LimitIo(crate::io_limit::IoLimit),
 }
 
 /// Why the namespace rejected a command about a brick. Nothing was changed.
