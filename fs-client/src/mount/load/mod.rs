@@ -114,8 +114,7 @@ impl Load {
             return Some(Meter { tally, kind, ino, started });
         }
         let key = ThreadKey { number: request.pid, uid: request.uid };
-        let classify = |number| workload::of(number).unwrap_or_default();
-        Some(self.with_thread(key, started, classify, |thread| {
+        Some(self.with_thread(key, started, workload::of, |thread| {
             let kind = thread.queries.record(request.node, &request.operation, kind);
             Meter { tally: thread.tally.clone(), kind, ino, started }
         }))
@@ -134,7 +133,7 @@ impl Load {
         &self,
         key: ThreadKey,
         now: Instant,
-        classify: impl FnOnce(u32) -> Workload,
+        classify: impl FnOnce(u32) -> Option<Workload>,
         work: impl FnOnce(&mut Thread) -> T,
     ) -> T {
         let shard = &self.threads[key.number as usize % SHARDS];
@@ -143,7 +142,7 @@ impl Load {
         {
             return work(thread);
         }
-        let consumer = Consumer { uid: key.uid, workload: classify(key.number) };
+        let consumer = Consumer { uid: key.uid, workload: classify(key.number).unwrap_or_default() };
         let mut threads = locked(shard);
         let known = threads.remove(&key).filter(|thread| thread.tally.consumer == consumer);
         let thread = known.unwrap_or_else(|| {
@@ -224,7 +223,7 @@ mod tests {
 
     /// Counts a flush of a thread that is in `workload` at the time `now`.
     fn flush(load: &Load, key: ThreadKey, now: Instant, workload: Workload) {
-        let tally = load.with_thread(key, now, |_| workload, |thread| thread.tally.clone());
+        let tally = load.with_thread(key, now, |_| Some(workload), |thread| thread.tally.clone());
         Meter { tally, kind: Kind::Flush, ino: Ino(5), started: Instant::now() }.finish(Some(0));
     }
 
