@@ -184,10 +184,10 @@ impl Drop for OwnedPermit {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use futures_util::FutureExt;
+    use futures_util::future::BoxFuture;
     use tokio::task::JoinSet;
 
     use super::*;
-    use crate::net::BoxFuture;
 
     /// A wait that is in the queue.
     fn waiting(semaphore: &Semaphore, user: u32, count: usize) -> BoxFuture<'_, Permit<'_>> {
