@@ -42,8 +42,9 @@ impl Site {
         Ok(())
     }
 
+    /// One line for each directory.
     fn settings(&self, dirs: &str) -> Result<String> {
-        self.sh(&format!("for dir in {dirs}; do settings $dir; done"))
+        Ok(self.sh(&format!("for dir in {dirs}; do settings $dir; done"))? + "\n")
     }
 }
 

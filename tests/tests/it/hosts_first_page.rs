@@ -12,7 +12,7 @@ const SITE: &str = "http://127.0.0.1:7080";
 const HEALTHY: &str = "The cluster is healthy";
 /// A job that creates files in a directory whose name no page may show.
 const BUSY_JOB: &str = "mkdir -m 777 secret-project
-    echo 'i=0; while :; do i=$((i + 1)); : >/mnt/brickyard/work/secret-project/$i; done' >busy.sh";
+    echo 'i=0; while true >/mnt/brickyard/work/secret-project/$i; do i=$((i + 1)); done' >busy.sh";
 const SUBMIT_BUSY_JOB: &str = r#"brickyard qsub -cwd -N "<script>busy" /mnt/brickyard/work/busy.sh"#;
 const RULES: &str = r#"
 [rule]

@@ -74,6 +74,7 @@ fn space_of_snapshots_is_reported() -> Result<()> {
     snapshots::delete(&volume, "old")?;
     let after = returning()?;
     ensure!(after["max_bytes"].as_u64() >= Some(MIB) && after["max_bytes"].as_u64() > before, "{after}");
-    ensure!(cluster.command("status")?.ok()?.text().contains("is still to return"));
+    let status = cluster.command("status")?.arg("--data").arg(cluster.data()).ok()?.text();
+    ensure!(status.contains("is still to return"), "{status}");
     cluster.finish()
 }

@@ -14,12 +14,13 @@ const OTHER_USER: u32 = 4242;
 /// The directory in which the busy job creates its files.
 const BUSY_DIR: &str = "busy\x1b[2J";
 
-const QUIET: &str = "while [ ! -e end ]; do date >> quiet.$SGE_TASK_ID; sleep 1; done\n";
+/// The jobs run while a file exists, so they also end with the mount.
+const QUIET: &str = "while [ -e run ]; do date >> quiet.$SGE_TASK_ID; sleep 1; done\n";
 const BUSY: &str = "cd busy*
 i=0
-while [ ! -e ../stop ]; do echo x > $i; i=$((i + 1)); done
+while [ -e ../create ]; do echo x > $i; i=$((i + 1)); done
 echo $i > ../count
-while [ ! -e ../end ]; do sleep 0.2; done
+while [ -e ../run ]; do sleep 0.2; done
 ";
 
 #[test]
@@ -31,6 +32,9 @@ fn top_names_the_job_that_creates_files() -> Result<()> {
     std::fs::create_dir(work.join(BUSY_DIR))?;
     for dir in [&work, &work.join(BUSY_DIR)] {
         chown(dir, Some(NOBODY), Some(NOBODY))?;
+    }
+    for name in ["run", "create"] {
+        std::fs::write(work.join(name), "")?;
     }
     let run =
         |uid: u32| Run::as_user(uid, &program).env("BRICKYARD_ROOT", cluster.mount()).env("HOME", &work);
@@ -49,12 +53,15 @@ fn top_names_the_job_that_creates_files() -> Result<()> {
     };
     let path = format!("/work/{BUSY_DIR}");
     let load = wait::until("top shows the busy directory", LIMIT, || {
-        let is_busy = |load: &Value| load["jobs"][0]["per_second"]["creates"].as_u64() > Some(10);
+        // The scheduler's own requests are root's, and outweigh a job that has only just begun.
+        let is_busy = |load: &Value| {
+            load["jobs"][0]["per_second"]["creates"].as_u64() > Some(10) && load["users"][0]["uid"] == NOBODY
+        };
         Ok(Some(top(0)?).filter(|load| is_busy(load) && load["directories"][0]["path"] == path.as_str()))
     })?;
     let first = &load["jobs"][0];
     ensure!(first["job"] == job && first["name"] == "creator" && first["uid"] == NOBODY, "{load}");
-    ensure!(load["users"][0]["uid"] == NOBODY && load["hosts"][0]["host"] == first["host"], "{load}");
+    ensure!(load["hosts"][0]["host"] == first["host"], "{load}");
     ensure!(load["disks"].as_array().is_some_and(|disks| disks.len() == 6), "{load}");
 
     let foreign = top(OTHER_USER)?;
@@ -66,7 +73,7 @@ fn top_names_the_job_that_creates_files() -> Result<()> {
     ensure!(text.contains(r"/work/busy\u{1b}[2J") && text.contains("creator"), "{text:?}");
     ensure!(!text.contains('\x1b'), "{text:?}");
 
-    std::fs::write(work.join("stop"), "")?;
+    std::fs::remove_file(work.join("create"))?;
     let count = wait::until("the job has counted its files", LIMIT, || {
         Ok(std::fs::read_to_string(work.join("count")).ok().filter(|count| count.ends_with('\n')))
     })?;
@@ -84,7 +91,7 @@ fn top_names_the_job_that_creates_files() -> Result<()> {
     ensure!(totals["flushes"] == 0 && totals["wait_us"].as_u64() > Some(0), "{totals}");
     ensure!(!totals_as(OTHER_USER).run()?.status.success(), "another user has read the job's totals");
 
-    std::fs::write(work.join("end"), "")?;
+    std::fs::remove_file(work.join("run"))?;
     wait::until_true("the jobs have ended", LIMIT, || {
         Ok(run(NOBODY).cwd(&work).arg("qstat").ok()?.text().is_empty())
     })?;

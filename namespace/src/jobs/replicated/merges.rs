@@ -143,17 +143,18 @@ pub fn finish(
     };
     layers::put_layer(txn, lower_id, &retired)?;
     let mut merged = SealedLayer { data: destination.data, backing, written, ..retired };
-    *merged.retired = (txn.map.version() >= SNAPSHOT_SPACE).then_some(source.data);
+    let records_retired = txn.map.version() >= SNAPSHOT_SPACE;
+    *merged.retired = records_retired.then_some(source.data);
     layers::put_layer(txn, upper_id, &merged)?;
 
     let now = layers::new_ticket(txn);
     layers::release(txn, lower_id, now)?;
     // The merge may have been in the way of the merged layer, and of the one below. A file that is written all the time
-    // is merged at most once in a grace.
-    let is_rewritten = match users(txn, upper_id, 2)?[..] {
-        [User::File(ino)] => stack(txn, ino)?.top.is_some(),
+    // is merged at most once in a grace. A top has no record of the retired chunks, so the layer stays sealed as long as they.
+    let has_grace = match users(txn, upper_id, 2)?[..] {
+        [User::File(ino)] => records_retired || stack(txn, ino)?.top.is_some(),
         _ => false,
     };
-    layers::release(txn, upper_id, if is_rewritten { now } else { Ticket::default() })?;
+    layers::release(txn, upper_id, if has_grace { now } else { Ticket::default() })?;
     backing.map_or(Ok(()), |backing| layers::release(txn, backing.layer, Ticket::default()))
 }
