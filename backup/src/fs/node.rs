@@ -14,6 +14,10 @@ use rustix::io::Errno;
 
 /// The name of a directory that keeps removed files.
 pub(crate) const TRASH: &str = ".trash";
+/// The name under which each directory of a volume shows its snapshots, unless a stored entry has that name.
+const SNAPSHOTS: &str = ".snapshots";
+/// Only that virtual directory has this attribute.
+const SNAPSHOTS_MARKER: &str = "user.brickyard.snapshots";
 const HOLD: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
 /// An inode of any kind, with its metadata from the time it was opened.
@@ -32,8 +36,21 @@ impl Node {
     }
 
     /// Opens a path below `directory`. It follows no final symbolic link, and has no effect on a device or FIFO.
+    ///
+    /// The name `.snapshots` gives only a stored entry. A longer path, such as `./.snapshots`, also gives the virtual
+    /// directory.
     pub fn open(directory: impl AsFd, path: impl AsRef<Path>) -> io::Result<Node> {
-        Node::new(fs::openat(directory, path.as_ref(), HOLD, Mode::empty())?)
+        let path = path.as_ref();
+        let node = Node::new(fs::openat(directory, path, HOLD, Mode::empty())?)?;
+        if path.as_os_str() == SNAPSHOTS && node.meta.is_dir() && has_snapshots_marker(&node.handle())? {
+            return Err(Errno::NOENT.into());
+        }
+        Ok(node)
+    }
+
+    /// Whether a path ends in the virtual `.snapshots`. No stored entry has that path then.
+    pub fn is_snapshot_dir(path: &Path) -> bool {
+        path.ends_with(SNAPSHOTS) && !path.is_symlink() && has_snapshots_marker(path).unwrap_or(false)
     }
 
     /// Opens a directory, and follows all symbolic links on the way.
@@ -90,10 +107,9 @@ impl Node {
 
     /// The entry with that name, if there is one.
     pub(crate) fn child(&self, name: impl AsRef<OsStr>) -> io::Result<Option<Node>> {
-        match fs::openat(&self.fd, checked(name.as_ref())?, HOLD, Mode::empty()) {
-            Ok(fd) => Node::new(fd).map(Some),
-            Err(Errno::NOENT | Errno::NOTDIR) => Ok(None),
-            Err(error) => Err(error.into()),
+        match Node::open(self, checked(name.as_ref())?) {
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
+            opened => opened.map(Some),
         }
     }
 
@@ -208,6 +224,14 @@ pub(crate) fn split(path: &Path) -> Result<(&Path, &OsStr)> {
 /// A trash belongs to root, unlike a directory that a user has named so.
 pub(crate) fn is_trash(name: &OsStr, node: &Node) -> bool {
     name == TRASH && node.meta.is_dir() && node.meta.uid() == 0
+}
+
+fn has_snapshots_marker(directory: &Path) -> io::Result<bool> {
+    match fs::getxattr(directory, SNAPSHOTS_MARKER, &mut [0_u8; 32][..]) {
+        Ok(_) => Ok(true),
+        Err(Errno::NODATA | Errno::NOTSUP | Errno::ACCESS | Errno::RANGE) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Refuses a name that would lead out of its directory.

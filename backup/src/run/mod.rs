@@ -185,7 +185,7 @@ fn open_destination(path: &Path, source: &Path) -> Result<Repository> {
         ensure!(!source.starts_with(real), "it contains the directory to back up");
         Ok(())
     };
-    if !path.try_exists()? && !path.is_symlink() {
+    if (!path.try_exists()? && !path.is_symlink()) || Node::is_snapshot_dir(path) {
         let (parent, name) = split(path)?;
         let parent = Node::open_directory(parent)?;
         ensure_apart(parent.real_path()?.join(name))?;

@@ -27,6 +27,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
+use backup::Node;
 use clap::{Args, Subcommand};
 use files::units;
 use rustix::fs::XattrFlags;
@@ -440,7 +441,12 @@ fn found(selection: &Selection, day_dirs: &[DayDir]) -> Result<Found> {
 
 /// Whether a directory is at a path. An empty directory in the trash then has nothing to restore.
 fn has_directory(path: &Path) -> bool {
-    path.symlink_metadata().is_ok_and(|found| found.is_dir())
+    live_entry(path).is_some_and(|found| found.is_dir())
+}
+
+/// What a path has now. The virtual `.snapshots` and its content do not count.
+fn live_entry(path: &Path) -> Option<Metadata> {
+    path.symlink_metadata().ok().filter(|_| !path.ancestors().any(Node::is_snapshot_dir))
 }
 
 /// Formats a time in UTC, to the minute.

@@ -99,7 +99,7 @@ pub(super) fn split(path: &Path) -> Result<(&Path, &OsStr)> {
 /// The directory that gets the clone, and the clone's name in it.
 fn target(options: &CloneOptions, source: &Node) -> Result<(PathBuf, OsString)> {
     let (from, to) = (&options.source, &options.destination);
-    if to.is_dir() {
+    if to.is_dir() && !Node::is_snapshot_dir(to) {
         let resolved = if from.file_name().is_some() { from.clone() } else { from.canonicalize()? };
         let name = resolved.file_name().context("the root directory has no name; give DST a new name")?;
         return Ok((to.clone(), name.to_owned()));

@@ -10,16 +10,20 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, bail};
+use backup::Node;
 use rustix::fs::{
     AtFlags, Mode, OFlags, RenameFlags, fchmod, fstat, mkdirat, openat, renameat_with, unlinkat,
 };
 use rustix::io::Errno;
 
-/// Opens a directory one component at a time. A symbolic link gives `ENOTDIR`.
+/// Opens a directory one component at a time. A symbolic link gives `ENOTDIR`, and the virtual `.snapshots` `ENOENT`.
 pub(super) fn open_dir(path: &Path, access: OFlags) -> Result<OwnedFd, Errno> {
     let flags = access | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     if path.parent().is_none() {
         return rustix::fs::open(path, flags, Mode::empty());
+    }
+    if Node::is_snapshot_dir(path) {
+        return Err(Errno::NOENT);
     }
     at(path, |dir, name| openat(dir, name, flags, Mode::empty()))
 }

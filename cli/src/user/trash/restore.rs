@@ -10,7 +10,7 @@ use anyhow::{Context, Result, anyhow, bail};
 use wire::meta::trash::Day;
 
 use super::permissions::Counterparts;
-use super::{Found, RemovedFile, RestoreOptions, Selection, found, has_directory, is_trash, minute, moves};
+use super::{Found, RemovedFile, RestoreOptions, Selection, found, has_directory, is_trash, live_entry, minute, moves};
 use crate::term::{errors, show};
 
 pub(super) fn run(options: &RestoreOptions) -> Result<ExitCode> {
@@ -105,7 +105,7 @@ fn choose_day(
 /// The entries of a day below the highest missing directory above a path, newest first. They show the last permissions
 /// of the missing directories. `None` if the parent exists.
 fn below_missing_parent(path: &Path, day: Day) -> Result<Option<Vec<RemovedFile>>> {
-    let missing = path.ancestors().skip(1).take_while(|at| at.symlink_metadata().is_err()).last();
+    let missing = path.ancestors().skip(1).take_while(|at| live_entry(at).is_none()).last();
     let Some(missing) = missing else { return Ok(None) };
     let selection = Selection { path: missing.to_owned(), stored: None };
     let Some((_, day_dirs)) = selection.days()?.into_iter().find(|(other, _)| *other == day) else {
