@@ -111,6 +111,7 @@ mod snapshot_space;
 mod snapshot_tools;
 mod snapshots;
 mod sparse;
+mod stored_snapshots;
 mod suites;
 mod top;
 mod trash;

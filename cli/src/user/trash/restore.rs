@@ -10,7 +10,9 @@ use anyhow::{Context, Result, anyhow, bail};
 use wire::meta::trash::Day;
 
 use super::permissions::Counterparts;
-use super::{Found, RemovedFile, RestoreOptions, Selection, found, has_directory, is_trash, live_entry, minute, moves};
+use super::{
+    Found, RemovedFile, RestoreOptions, Selection, found, has_directory, is_trash, live_entry, minute, moves,
+};
 use crate::term::{errors, show};
 
 pub(super) fn run(options: &RestoreOptions) -> Result<ExitCode> {
