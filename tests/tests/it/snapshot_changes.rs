@@ -57,6 +57,7 @@ fn changes_are_listed_and_rolled_back() -> Result<()> {
         ("root", root_rolls_back_by_the_clusters_diff),
         ("owner", the_owner_rolls_back_by_a_walk),
         ("outside", a_rollback_changes_nothing_outside_its_tree),
+        ("moved", a_rollback_follows_its_directory),
         ("failed", a_second_run_completes_a_failed_rollback),
         ("refused", a_refused_rollback_leaves_no_snapshot),
         ("settings", a_rollback_keeps_quotas_and_leaves_the_trash_alone),
@@ -130,6 +131,13 @@ fn a_rollback_changes_nothing_outside_its_tree(site: &Site) -> Result<()> {
     site.sh(0, script)?;
     site.sh(0, &format!("ln -s out link; chown -h {NOBODY} link"))?;
     site.ensure_fails(0, "rollback link a", "symbolic link")
+}
+
+fn a_rollback_follows_its_directory(site: &Site) -> Result<()> {
+    let script = r#"
+        mkdir a b a/.snapshots; echo A > a/f; echo B > b/f; brickyard snapshot create . s
+        mv b b2; mv a b; echo new > b/f; rollback b s; same A "$(cat b/f)""#;
+    site.sh(0, script).map(drop)
 }
 
 fn a_second_run_completes_a_failed_rollback(site: &Site) -> Result<()> {

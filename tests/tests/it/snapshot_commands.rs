@@ -83,6 +83,8 @@ fn the_commands_for_snapshots_work() -> Result<()> {
         ("place", a_restore_keeps_what_belongs_to_the_place),
         ("failed", a_failed_restore_changes_nothing),
         ("versions", the_versions_of_a_file_are_listed),
+        ("moved", a_moved_directory_keeps_its_past),
+        ("stored", a_stored_entry_named_snapshots_is_restored),
         ("ranges", a_backup_reads_only_the_changed_ranges_of_a_snapshot),
         ("killed", a_killed_backup_leaves_no_snapshot),
         ("trash", a_command_above_a_volume_names_its_trash),
@@ -310,6 +312,30 @@ fn the_versions_of_a_file_are_listed(site: &Site) -> Result<()> {
     ensure!(site.json(&format!("echo four > own/file; {LIST} --json"))?["live"] == "changed");
     site.ensure_refused(0, "brickyard snapshot list own --versions", "is a directory")?;
     site.ensure_refused(0, "brickyard snapshot list own/never --versions", "neither")
+}
+
+fn a_moved_directory_keeps_its_past(site: &Site) -> Result<()> {
+    site.as_user(
+        "cd own; mkdir -p paper/sub other; echo v1 | tee paper/t > paper/sub/u; echo other > other/t",
+    )?;
+    site.sh("brickyard snapshot create . s; mv own/paper own/thesis")?;
+    for uid in [NOBODY, 0] {
+        let script = "cd own/thesis; brickyard snapshot list t --versions | tail -1
+            rm -r t sub; brickyard snapshot restore t sub/u >&2; cat t sub/u";
+        let found = site.script(uid, script).ok()?.text();
+        ensure_lines(&found, &["the live file equals the newest version", "v1", "v1"])?;
+    }
+    let by_path = "cd own; rm -r other; mv thesis other; brickyard snapshot restore other/t s --to t; cat t";
+    ensure_lines(&site.as_user(by_path)?, &["other"])
+}
+
+fn a_stored_entry_named_snapshots_is_restored(site: &Site) -> Result<()> {
+    site.sh("mkdir -p {d,e}/.snapshots/1 f l; echo 1 | tee {d,e}/.snapshots/1/info f/.snapshots
+        ln -sT ../f/.snapshots l/.snapshots; brickyard snapshot create . s; rm -r {d,e,f,l}/.snapshots")?;
+    ensure!(site.json("brickyard snapshot list f/.snapshots --versions --json")?["live"] == "missing");
+    ensure_lines(&site.sh("brickyard snapshot diff f/.snapshots s")?, &["- f/.snapshots"])?;
+    site.sh("brickyard snapshot restore {d,f,l}/.snapshots e/.snapshots/1/info --from s")?;
+    ensure_lines(&site.sh("cat {d,e}/.snapshots/1/info {f,l}/.snapshots")?, &["1"; 4])
 }
 
 fn a_command_above_a_volume_names_its_trash(site: &Site) -> Result<()> {

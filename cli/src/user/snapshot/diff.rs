@@ -130,7 +130,7 @@ pub(super) fn run(options: &Options) -> Result<ExitCode> {
 /// Recognizes `diff FROM TO` without a directory: the first word names a snapshot, and neither side has such a path.
 fn misplaced_name(options: &Options, volume: &Volume, top: &Path) -> Option<Name> {
     let name = parse_name(options.dir.to_str()?).ok().filter(|_| options.to.is_none())?;
-    let lacks = |root: &Path| matches!(unless_missing(root.join(top).symlink_metadata()), Ok(None));
+    let lacks = |root: &Path| matches!(look_up(root, top), Ok(None));
     let is_no_path = lacks(volume.path()) && lacks(&volume.snapshot_path(&options.from));
     (is_no_path && volume.snapshot(&name).is_ok()).then_some(name)
 }
@@ -241,7 +241,7 @@ fn from_cluster(
 
 /// Compares `top` below two roots by the change times. Also returns whether it could read all directories.
 fn walk(roots: [&Path; 2], top: &Path) -> Result<(BTreeSet<Line>, bool)> {
-    let [old, new] = roots.map(|root| unless_missing(root.join(top).symlink_metadata()));
+    let [old, new] = roots.map(|root| look_up(root, top));
     let (old, new) = (old.with_context(|| printed(top))?, new.with_context(|| printed(top))?);
     let device =
         old.as_ref().or(new.as_ref()).with_context(|| format!("neither side has {}", printed(top)))?.dev();
@@ -295,6 +295,14 @@ pub(super) fn is_unchanged(old: &Metadata, new: &Metadata) -> bool {
 /// The part of `st_ino` that an inode has in the live volume and in every view of a snapshot.
 pub(super) fn short_number(meta: &Metadata) -> u32 {
     meta.ino() as u32
+}
+
+/// A virtual `.snapshots` counts as missing. Symbolic links above the last name are followed.
+fn look_up(root: &Path, path: &Path) -> io::Result<Option<Metadata>> {
+    unless_missing(match paths::open_below(root, path) {
+        Err(error) if error.kind() == ErrorKind::NotADirectory => root.join(path).symlink_metadata(),
+        opened => opened.map(|node| node.meta),
+    })
 }
 
 fn list(dir: &Path) -> io::Result<BTreeMap<OsString, Metadata>> {

@@ -3,6 +3,7 @@
 //! 1. Only [`resolve`] follows symbolic links. For root it follows none that another user can have placed
 //!    (`a_restore_follows_no_link_of_a_user`).
 
+use std::fs::Metadata;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
@@ -10,6 +11,7 @@ use std::path::{Component, Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use fs_client::volume::Volume;
 use rustix::fs::{CWD, Mode};
+use wire::meta::Name;
 
 use crate::user::clone::Node;
 use crate::user::volume::{self, shown};
@@ -78,6 +80,62 @@ pub(super) fn open_real(path: &Path) -> Result<Node> {
 /// Opens a path below `top`, and follows no symbolic link in it.
 pub(super) fn open_below(top: &Path, path: &Path) -> io::Result<Node> {
     path.iter().try_fold(Node::open(CWD, top)?, Node::open)
+}
+
+/// An entry in a snapshot or in the live volume.
+pub(super) struct Found {
+    /// No user can redirect this path.
+    pub top: PathBuf,
+    /// The rest of the path, for [`open_below`].
+    pub below: PathBuf,
+    pub meta: Metadata,
+}
+
+impl Found {
+    pub fn at(top: PathBuf, below: PathBuf) -> io::Result<Option<Found>> {
+        let node = unless_missing(open_below(&top, &below))?;
+        Ok(node.map(|node| Found { top, below, meta: node.meta }))
+    }
+
+    /// Finds a live path in a snapshot. If the snapshot lacks that path, the search goes through the snapshot directory of
+    /// the nearest live ancestor, which may have moved (`a_moved_directory_keeps_its_past`).
+    pub fn in_snapshot(
+        volume: &Volume,
+        below: &Path,
+        name: &Name,
+        is_raw: bool,
+    ) -> io::Result<Option<Found>> {
+        let top = if is_raw { volume.raw_path(name) } else { volume.snapshot_path(name) };
+        if let Some(found) = Found::at(top, below.to_owned())? {
+            return Ok(Some(found));
+        }
+        let Some(step) = volume.path_from_directory(name, is_raw) else { return Ok(None) };
+        let device = volume.path().metadata()?.dev();
+        for ancestor in below.ancestors().skip(1) {
+            // Only a directory that the user may search has `.`.
+            let entered = open_below(volume.path(), ancestor).and_then(|node| Node::open(node, "."));
+            let directory = match entered {
+                Err(error) if error.kind() == ErrorKind::PermissionDenied => None,
+                entered => unless_missing(entered)?,
+            };
+            if directory.is_some_and(|directory| directory.meta.dev() == device) {
+                let rest = below.iter().skip(ancestor.iter().count());
+                return Found::at(
+                    volume.path().to_owned(),
+                    ancestor.iter().chain(&step).chain(rest).collect(),
+                );
+            }
+        }
+        Ok(None)
+    }
+
+    pub fn open(&self) -> io::Result<Node> {
+        open_below(&self.top, &self.below)
+    }
+
+    pub fn path(&self) -> PathBuf {
+        self.top.join(&self.below)
+    }
 }
 
 /// A snapshot that has just been deleted lacks every path.

@@ -6,7 +6,7 @@
 use std::fs::Metadata;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read};
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use files::units;
@@ -14,7 +14,7 @@ use fs_client::volume::Volume;
 use serde_json::{Value, json};
 use wire::meta::volume::SnapshotInfo;
 
-use super::paths::{self, open_below, unless_missing};
+use super::paths::{self, Found};
 use super::taken;
 use crate::term::show::{self, Table};
 use crate::user::volume::shown;
@@ -25,13 +25,6 @@ const COMPARE_BYTES: usize = 1 << 20;
 /// A snapshot hides these bits of a mode.
 const SET_ID_BITS: u32 = 0o6000;
 
-/// The file in one snapshot, or in the live volume.
-struct Found {
-    /// The snapshot's directory, or the volume.
-    top: PathBuf,
-    meta: Metadata,
-}
-
 struct Version<'a> {
     snapshot: &'a SnapshotInfo,
     meta: Metadata,
@@ -40,7 +33,7 @@ struct Version<'a> {
 pub(super) fn list(path: &Path, json: bool) -> Result<()> {
     let (volume, below) = paths::locate(path)?;
     let snapshots = volume.snapshots().context("cannot list the snapshots")?;
-    let live = look_up(volume.path().to_owned(), &below).with_context(|| shown(path))?;
+    let live = Found::at(volume.path().to_owned(), below.clone()).with_context(|| shown(path))?;
     let mut versions = Vec::new();
     let mut newest: Option<Found> = None;
     let mut previous_has_it = false;
@@ -55,7 +48,7 @@ pub(super) fn list(path: &Path, json: bool) -> Result<()> {
         };
         let follows_one = std::mem::replace(&mut previous_has_it, found.is_some());
         let Some(found) = found else { continue };
-        if !follows_one || !is_same(newest.as_ref(), &found, &below)? {
+        if !follows_one || !is_same(newest.as_ref(), &found)? {
             versions.push(Version { snapshot, meta: found.meta.clone() });
         }
         newest = Some(found);
@@ -74,9 +67,7 @@ pub(super) fn list(path: &Path, json: bool) -> Result<()> {
     let (state, sentence) = match &live {
         None => ("missing", "the live file does not exist"),
         Some(_) if newest.is_none() => ("new", "the live file has no earlier version"),
-        Some(live) if is_same(newest.as_ref(), live, &below)? => {
-            ("same", "the live file equals the newest version")
-        }
+        Some(live) if is_same(newest.as_ref(), live)? => ("same", "the live file equals the newest version"),
         Some(_) => ("changed", "the live file differs from the newest version"),
     };
     if json {
@@ -115,23 +106,16 @@ fn modified(meta: &Metadata) -> String {
         .map_or_else(|_| meta.mtime().to_string(), |time| time.to_string())
 }
 
-fn look_up(top: PathBuf, below: &Path) -> io::Result<Option<Found>> {
-    let node = unless_missing(open_below(&top, below))?;
-    Ok(node.map(|node| Found { top, meta: node.meta }))
-}
-
 fn look_up_all(
     volume: &Volume,
     snapshots: &[SnapshotInfo],
     below: &Path,
 ) -> Result<Vec<io::Result<Option<Found>>>> {
-    let tops = Vec::from_iter(snapshots.iter().map(|snapshot| volume.snapshot_path(&snapshot.name)));
+    let look_up = |snapshot: &SnapshotInfo| Found::in_snapshot(volume, below, &snapshot.name, false);
     std::thread::scope(|scope| {
         let mut threads = Vec::new();
-        for part in tops.chunks(tops.len().div_ceil(LOOKUP_THREADS).max(1)) {
-            threads.push(
-                scope.spawn(move || Vec::from_iter(part.iter().map(|top| look_up(top.clone(), below)))),
-            );
+        for part in snapshots.chunks(snapshots.len().div_ceil(LOOKUP_THREADS).max(1)) {
+            threads.push(scope.spawn(move || Vec::from_iter(part.iter().map(look_up))));
         }
         let mut all = Vec::new();
         for thread in threads {
@@ -143,7 +127,7 @@ fn look_up_all(
 
 /// A rename, a new link and a restore change only the ctime. So does a write whose program resets the mtime, so the
 /// content decides in that case. Content that cannot be read counts as different.
-fn is_same(old: Option<&Found>, new: &Found, below: &Path) -> Result<bool> {
+fn is_same(old: Option<&Found>, new: &Found) -> Result<bool> {
     let visible = |meta: &Metadata| {
         (meta.mode() & !SET_ID_BITS, meta.uid(), meta.gid(), meta.len(), meta.mtime(), meta.mtime_nsec())
     };
@@ -151,21 +135,21 @@ fn is_same(old: Option<&Found>, new: &Found, below: &Path) -> Result<bool> {
     if (old.meta.ctime(), old.meta.ctime_nsec()) == (new.meta.ctime(), new.meta.ctime_nsec()) {
         return Ok(true);
     }
-    match have_same_content(old, new, below) {
+    match have_same_content(old, new) {
         Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(false),
-        same => same.with_context(|| format!("cannot compare {}", shown(&new.top.join(below)))),
+        same => same.with_context(|| format!("cannot compare {}", shown(&new.path()))),
     }
 }
 
-fn have_same_content(old: &Found, new: &Found, below: &Path) -> io::Result<bool> {
+fn have_same_content(old: &Found, new: &Found) -> io::Result<bool> {
     if old.meta.is_symlink() {
-        return Ok(old.top.join(below).read_link()? == new.top.join(below).read_link()?);
+        return Ok(old.path().read_link()? == new.path().read_link()?);
     }
     if !old.meta.is_file() {
         return Ok(old.meta.rdev() == new.meta.rdev());
     }
-    let mut old = BufReader::with_capacity(COMPARE_BYTES, open_below(&old.top, below)?.open_for_reading()?);
-    let mut new = open_below(&new.top, below)?.open_for_reading()?;
+    let mut old = BufReader::with_capacity(COMPARE_BYTES, old.open()?.open_for_reading()?);
+    let mut new = new.open()?.open_for_reading()?;
     let mut found = Vec::new();
     loop {
         let expected = old.fill_buf()?;

@@ -226,6 +226,14 @@ impl Volume {
         self.below(&[snapshots, RAW_NAME, name.as_bytes()])
     }
 
+    /// The relative path from any live directory of the volume to that directory in a snapshot. No stored entry can hide or
+    /// forge it. `is_raw` selects the view of [`Volume::raw_path`]. `None` on a mount of 0.3.0.
+    pub fn path_from_directory(&self, name: &Name, is_raw: bool) -> Option<PathBuf> {
+        let raw = is_raw.then_some(RAW_NAME);
+        let names = std::iter::once(LONG_SNAPSHOTS_NAME).chain(raw).chain([name.as_bytes()]);
+        self.root.shows_snapshots_as(LONG_SNAPSHOTS_NAME).then(|| names.map(OsStr::from_bytes).collect())
+    }
+
     fn below(&self, names: &[&[u8]]) -> PathBuf {
         names.iter().fold(self.root.path.clone(), |path, name| path.join(OsStr::from_bytes(name)))
     }

@@ -23,7 +23,7 @@ use wire::meta::{MAX_NAME_BYTES, Name};
 
 use self::changes::{Changes, Directory, Entry};
 use self::contents::Contents;
-use super::paths::{self, open_below, unless_missing};
+use super::paths::{self, Found, open_below, unless_missing};
 use super::{find, now, parse_name, require_access};
 use crate::process::signals;
 use crate::user::clone::{self, Node, attributes};
@@ -53,7 +53,7 @@ pub struct Options {
 /// A path in the snapshot that was chosen for it.
 struct Source {
     snapshot: Name,
-    /// The snapshot's directory.
+    /// As in [`Found`].
     top: PathBuf,
     below: PathBuf,
     /// The path in the snapshot, for messages.
@@ -73,12 +73,11 @@ impl Source {
             require_access(&volume, &snapshot)?;
             // Only this view has the set-ID bits and the capabilities.
             let is_raw = rustix::process::geteuid().is_root();
-            let top = if is_raw { volume.raw_path(&snapshot) } else { volume.snapshot_path(&snapshot) };
             let path: PathBuf = volume.snapshot_path(&snapshot).iter().chain(&below).collect();
-            let found = unless_missing(open_below(&top, &below));
-            if found.with_context(|| format!("cannot open {}", shown(&path)))?.is_some() {
+            let found = Found::in_snapshot(&volume, &below, &snapshot, is_raw);
+            if let Some(found) = found.with_context(|| format!("cannot open {}", shown(&path)))? {
                 let live = volume.path().iter().chain(&below).collect();
-                return Ok(Source { snapshot, top, below, path, live });
+                return Ok(Source { snapshot, top: found.top, below: found.below, path, live });
             }
         }
         ensure!(
@@ -190,7 +189,9 @@ fn requests(options: &Options, second_word: Option<&Name>) -> Result<Vec<Request
     for path in std::iter::once(&options.path).chain(more) {
         let source = Source::find(path, second_word.or(options.from.as_ref()))?;
         let target = match &options.to {
-            Some(to) if to.is_dir() => paths::resolve(to)?.join(clone::split(&source.live)?.1),
+            Some(to) if to.is_dir() && exists(&paths::resolve(to)?) => {
+                paths::resolve(to)?.join(clone::split(&source.live)?.1)
+            }
             Some(to) => {
                 let is_name =
                     !to.as_os_str().as_bytes().ends_with(b"/") || source.open(Path::new(""))?.meta.is_dir();
@@ -208,7 +209,7 @@ fn requests(options: &Options, second_word: Option<&Name>) -> Result<Vec<Request
             None => source.live.clone(),
         };
         let advice = if options.to.is_some() { "give a new name" } else { "give --to DST, or --replace" };
-        ensure!(options.replace || target.symlink_metadata().is_err(), "{} exists; {advice}", shown(&target));
+        ensure!(options.replace || !exists(&target), "{} exists; {advice}", shown(&target));
         requests.push(Request { source, target });
     }
     requests.sort_by(|one, other| one.target.cmp(&other.target));
@@ -216,6 +217,11 @@ fn requests(options: &Options, second_word: Option<&Name>) -> Result<Vec<Request
         ensure!(!inner.target.starts_with(&outer.target), "{} would be restored twice", shown(&inner.target));
     }
     Ok(requests)
+}
+
+/// A virtual `.snapshots` does not count. Opening the path later reports any other error.
+fn exists(real: &Path) -> bool {
+    paths::open_real(real).is_ok()
 }
 
 fn apply<'a>(changes: &mut Changes, requests: &'a [Request], may_replace: bool) -> Result<Vec<Restore<'a>>> {

@@ -3,7 +3,6 @@
 use std::ffi::{OsStr, OsString};
 use std::fs::Metadata;
 use std::io::{self, ErrorKind};
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -21,8 +20,6 @@ use crate::user::volume::shown;
 pub(super) const MIRROR_WORKSPACE: &str = ".brickyard-mirror";
 /// Root's directories with these names are not rolled back.
 const OMITTED: [&str; 2] = [".trash", MIRROR_WORKSPACE];
-/// Tells the directory of the snapshots from a stored one with its name.
-const MARKER_XATTR: &str = "user.brickyard.snapshots";
 /// The walks are recursive, and hold two descriptors for each level.
 pub(super) const MAX_DEPTH: usize = 256;
 pub(super) const CHANGED: &str = "it has changed since the rollback began, and is kept";
@@ -67,27 +64,18 @@ pub(super) struct Side {
 }
 
 impl Side {
-    /// Opens what `DIR/.snapshots/NAME` shows. If a stored entry has the name `.snapshots`, it starts further up.
+    /// Opens what `DIR/.snapshots/NAME` shows, even if a stored entry has the name `.snapshots`.
     pub fn open(volume: &Volume, below: &Path, snapshot: SnapshotInfo) -> Result<Side> {
-        let root = Node::directory(volume.path())?;
-        // Only this view has the set-ID bits, the capabilities and the volume's inode numbers.
-        let view = Path::new(if geteuid().is_root() { ".raw" } else { "" });
-        let in_snapshots = view.join(OsStr::from_bytes(snapshot.name.as_bytes()));
-        for ancestor in below.ancestors() {
-            let snapshots = unless_missing(open_below(&root, &ancestor.join(".snapshots")))?;
-            let Some(snapshots) = snapshots.filter(is_virtual) else { continue };
-            let top =
-                unless_missing(open_below(&snapshots, &in_snapshots.join(below.strip_prefix(ancestor)?)))
-                    .with_context(|| format!("cannot open the snapshot {:?}", snapshot.name))?;
-            let Some(node) = top.filter(|top| top.meta.is_dir()) else { break };
-            return Ok(Side { snapshot, top: Place { node, path: PathBuf::new() } });
-        }
-        bail!("the snapshot {:?} has no directory {}", snapshot.name, printed(below))
+        let (root, name) = (Node::directory(volume.path())?, &snapshot.name);
+        // Only the raw view has the set-ID bits, the capabilities and the volume's inode numbers.
+        let step = volume.path_from_directory(name, geteuid().is_root());
+        let step = step.context("this mount is too old for a rollback; upgrade it")?;
+        let node = unless_missing(open_below(&root, &below.join(step)))
+            .with_context(|| format!("cannot open the snapshot {name:?}"))?
+            .filter(|top| top.meta.is_dir() && top.meta.dev() == root.meta.dev())
+            .with_context(|| format!("the snapshot {name:?} has no directory {}", printed(below)))?;
+        Ok(Side { snapshot, top: Place { node, path: PathBuf::new() } })
     }
-}
-
-fn is_virtual(snapshots: &Node) -> bool {
-    snapshots.meta.is_dir() && fs::getxattr(snapshots.handle(), MARKER_XATTR, &mut [0_u8; 32][..]).is_ok()
 }
 
 /// Opens the top of the live tree.
