@@ -4,8 +4,10 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Fewer calls of one kind cannot matter.
+/// Fewer tiny reads or polls cannot matter.
 const CALLS_MIN: u64 = 500;
+/// A flush waits for the disks, so fewer of them matter.
+const FLUSHES_MIN: u64 = 100;
 /// A job is slowed by its main kind of calls if it has waited for this share of its time.
 const WAITING_SHARE_MIN: f64 = 0.25;
 /// So many calls in each second slow a core, however fast the filesystem answers.
@@ -94,19 +96,19 @@ impl FsUsage {
     pub fn findings(&self, wall_s: u64, cores: u32) -> Vec<Finding> {
         let core_s = wall_s.max(1) as f64 * f64::from(cores.max(1));
         let has_waited = self.wait_s() >= core_s * WAITING_SHARE_MIN;
-        let is_costly = |calls: u64, per_s_min: f64| {
+        let is_costly = |calls: u64, calls_min: u64, per_s_min: f64| {
             let is_main_kind = calls >= self.operations() / 4;
-            calls >= CALLS_MIN && (calls as f64 >= core_s * per_s_min || (has_waited && is_main_kind))
+            calls >= calls_min && (calls as f64 >= core_s * per_s_min || (has_waited && is_main_kind))
         };
         let mut findings = Vec::new();
-        if is_costly(self.small_reads, TINY_READS_PER_S_MIN) && self.small_reads > self.reads / 2 {
+        if is_costly(self.small_reads, CALLS_MIN, TINY_READS_PER_S_MIN) && self.small_reads > self.reads / 2 {
             findings.push(Finding::TinyReads { small_reads: self.small_reads, reads: self.reads });
         }
         let bytes_each = self.written_bytes / self.flushes.max(1);
-        if is_costly(self.flushes, FLUSHES_PER_S_MIN) && bytes_each < BYTES_PER_FLUSH_MAX {
+        if is_costly(self.flushes, FLUSHES_MIN, FLUSHES_PER_S_MIN) && bytes_each < BYTES_PER_FLUSH_MAX {
             findings.push(Finding::Flushes { flushes: self.flushes, bytes_each });
         }
-        if is_costly(self.polls, POLLS_PER_S_MIN) && self.polls > self.metadata_ops / 2 {
+        if is_costly(self.polls, CALLS_MIN, POLLS_PER_S_MIN) && self.polls > self.metadata_ops / 2 {
             findings.push(Finding::Polling { polls: self.polls });
         }
         findings
@@ -191,6 +193,9 @@ mod tests {
         let reader = FsUsage { reads: 5_000, small_reads: 5_000, ..NONE };
         assert_eq!(reader.findings(100, 1), []);
         assert_eq!(FsUsage { wait_us: 50_000_000, ..reader }.findings(100, 1).len(), 1);
+        let flusher = FsUsage { writes: 223, flushes: 223, wait_us: 6_000_000, ..NONE };
+        assert_eq!(flusher.findings(7, 1), [Finding::Flushes { flushes: 223, bytes_each: 0 }]);
+        assert_eq!(FsUsage { flushes: 99, ..flusher }.findings(7, 1), []);
     }
 
     #[test]
