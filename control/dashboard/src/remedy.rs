@@ -235,7 +235,7 @@ impl Installation {
             Kind::Configuration if subject == "failover" => masters("Correct the file. Show the mistake."),
             Kind::Configuration => Remedy::new("Correct the file. Show the mistake.", "brickyard qstat -g c"),
             Kind::QueueError => Remedy::new(
-                "Clear the error. Until then, `qstat -f -explain E` shows its cause.",
+                "Clear the error. Until then, the command qstat -f -explain E shows its cause.",
                 "brickyard qmod -cq",
             )
             .with_operand(subject),

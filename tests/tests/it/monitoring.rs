@@ -37,6 +37,9 @@ fn check_job_pages(node: &Node) -> Result<()> {
         job(failed, &["State failed", "It exited with status 3", "Name <b>x", "Requested memory 100 MiB"])?;
     ensure!(!page.contains("hidden-"), "{page}");
     job(held, &["State held", "Why it waits", "held by the user"])?;
+    let next = submit(&format!("-d afterany:{held} --wrap true"))?;
+    let next = next.trim();
+    job(next, &["State waiting for another job", "root waiting for another job"])?;
     job(&format!("{array}.3"), &["State running", "Hosts single", "CPU time"])?;
     job(array, &["completed 1 failed 1 running 1 waiting 1", "It exited with status 5", "Why it waits"])?;
     let ended = "127.0.0.1:7080/jobs?state=ended";
@@ -52,7 +55,7 @@ fn check_job_pages(node: &Node) -> Result<()> {
             node.sh(&format!("curl -s -o /dev/null -w '%{{http_code}}' 127.0.0.1:7080/jobs/{name}"))?;
         ensure!(status == "404", "{name}: {status}");
     }
-    node.sh(&format!("brickyard scancel {held} {array}")).map(drop)
+    node.sh(&format!("brickyard scancel {next} {held} {array}")).map(drop)
 }
 
 fn check_volume_pages(node: &Node) -> Result<()> {

@@ -114,6 +114,7 @@ fn state_of(row: &JobRow<'_>) -> &'static str {
     match row.stage {
         _ if row.run.is_some_and(|run| run.hosts().any(|host| down.contains(host))) => "host is down",
         Stage::Pending if row.reason == "ErrorState" => "in error state",
+        Stage::Pending if row.reason == "Dependency" => "waiting for another job",
         Stage::Pending if row.reason.starts_with("JobHeld") || row.reason.starts_with("Dependency") => "held",
         Stage::Pending => "waiting",
         Stage::Running => "running",

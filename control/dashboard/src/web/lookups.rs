@@ -71,7 +71,7 @@ fn volume_reader(site: &Site) -> Result<Arc<dyn ReadVolumes>, &'static str> {
         reader.ok_or("Start the dashboard with --cred FILE to see quotas, volumes and snapshots.")?;
     site.passwords.as_ref().map(|_| reader).ok_or(
         "Only root may list quotas and volumes. To see them here, start the dashboard with --passwords FILE, or \
-         `brickyard up` with --dashboard-passwords FILE.",
+         brickyard up with --dashboard-passwords FILE.",
     )
 }
 

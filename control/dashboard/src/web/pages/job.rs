@@ -3,7 +3,7 @@
 use commands::report::{Efficiency, JobName, JobReport, ROWS_MAX, SEARCHED_LINES_MAX, Task};
 use files::units::{duration, duration_ms};
 
-use super::{Context, facts, jobs, note_problem};
+use super::{Context, facts, jobs, load, note_problem};
 use crate::format::{bytes, time};
 use crate::probe::Seen;
 use crate::web::page::{Block, Page, Text, row, url};
@@ -17,12 +17,24 @@ fn share(part: u64, whole: u64) -> Option<Text> {
     Some(Text::with_meter(format!("{percent} %"), part, whole))
 }
 
+/// A figure of a task that has started. A running task has no memory until its first sample.
+fn figure(task: &Task, show: impl FnOnce(&Efficiency) -> Option<Text>) -> Option<Text> {
+    let used = task.efficiency.as_ref()?;
+    let lacks_sample = task.ended_s.is_none() && used.memory_bytes == 0 && used.cpu_s == 0;
+    if lacks_sample { Some("no sample yet".into()) } else { show(used) }
+}
+
+fn peak_memory(task: &Task) -> Option<Text> {
+    figure(task, |used| Some(bytes(used.memory_bytes).into()))
+}
+
 fn cpu_efficiency(task: &Task) -> Option<Text> {
-    task.efficiency.as_ref().and_then(|used| share(used.cpu_s, used.core_s))
+    figure(task, |used| share(used.cpu_s, used.core_s))
 }
 
 fn memory_efficiency(task: &Task) -> Option<Text> {
-    task.efficiency.as_ref().and_then(|used| share(used.memory_bytes, used.requested_bytes))
+    task.efficiency.as_ref().filter(|used| used.requested_bytes > 0)?;
+    figure(task, |used| share(used.memory_bytes, used.requested_bytes))
 }
 
 fn moment(at_s: Option<i64>) -> Option<Text> {
@@ -54,15 +66,15 @@ fn why_it_waits(context: &Context, job: u64, page: &mut Page) {
     }
 }
 
-fn usage(used: &Efficiency, page: &mut Page) {
+fn usage(task: &Task, used: &Efficiency, page: &mut Page) {
     let cpu = format!("{} of the {} that its slots had", duration(used.cpu_s), duration(used.core_s));
     let requested = (used.requested_bytes > 0).then(|| bytes(used.requested_bytes).into());
     let transfer = |size: u64, requests: u64| Text::from(format!("{} in {requests} requests", bytes(size)));
     page.heading("Usage");
     page.blocks.extend(used.findings.iter().map(|finding| Block::Note(Text::styled(finding, "warning"))));
     page.blocks.push(facts([
-        ("CPU time", Some(cpu.into())),
-        ("Peak memory", Some(bytes(used.memory_bytes).into())),
+        ("CPU time", figure(task, |_| Some(cpu.into()))),
+        ("Peak memory", peak_memory(task)),
         ("Requested memory", requested),
         ("Read from the filesystem", used.fs.map(|fs| transfer(fs.read_bytes, fs.reads))),
         ("Written to the filesystem", used.fs.map(|fs| transfer(fs.written_bytes, fs.writes))),
@@ -89,8 +101,9 @@ fn single(context: &Context, task: &Task, page: &mut Page) {
         why_it_waits(context, task.job, page);
     }
     if let Some(used) = &task.efficiency {
-        usage(used, page);
+        usage(task, used, page);
     }
+    load::add_job(context, task.job, page);
     let hosts = match &task.hosts[..] {
         [only] => Some(context.host(only)),
         all => text(&files::host_list::compress(all)),
@@ -121,13 +134,14 @@ fn array(context: &Context, first: &Task, report: &JobReport, page: &mut Page) {
         ("Submitted", moment(Some(first.submitted_s))),
     ]));
     why_it_waits(context, first.job, page);
+    load::add_job(context, first.job, page);
     let line = |task: &Task| {
         row![
             link(task.job, &task.tasks),
             state(task),
             task.started_s.map(|_| duration(task.elapsed_s)).unwrap_or_default(),
             cpu_efficiency(task).unwrap_or_default(),
-            task.efficiency.as_ref().map(|used| bytes(used.memory_bytes)).unwrap_or_default(),
+            peak_memory(task).unwrap_or_default(),
             &task.ending
         ]
     };
@@ -136,7 +150,7 @@ fn array(context: &Context, first: &Task, report: &JobReport, page: &mut Page) {
     page.table(head, report.tasks.iter().map(line), "There are no tasks.");
     let note = format!(
         "The table has at most {ROWS_MAX} rows, with the failed tasks first. The counts cover the last \
-         {SEARCHED_LINES_MAX} lines of the accounting. `sacct -j {}` shows all tasks.",
+         {SEARCHED_LINES_MAX} lines of the accounting. The command sacct -j {} shows all tasks.",
         first.job
     );
     page.blocks.push(Block::Note(note.into()));
@@ -150,7 +164,7 @@ pub(in crate::web) fn page(context: &Context, name: JobName, seen: &Seen<JobRepo
         [] => {
             return Page::missing(&format!(
                 "There is no such job in the queue, or in the last {SEARCHED_LINES_MAX} lines of the accounting. \
-                 `sacct` and `qacct` also find older jobs."
+                 The commands sacct and qacct also find older jobs."
             ));
         }
         [task] if task.count == 1 => single(context, task, &mut page),

@@ -54,8 +54,15 @@ pub(super) fn table<'a>(
         };
         let since = duration(now_s().saturating_sub((job.since_ms / 1000).unsigned_abs()));
         let user = Text::link(&job.user, url("/jobs", &[("user", &job.user)]));
-        let mut cells =
-            row![id, &job.name, user, Text::styled(state_in_words(&job.state), class), job.slots, since];
+        let reasons = overview.why_waiting(job);
+        // A hold and a dependency have the same letter. A hold comes first among the reasons.
+        let state = match state_in_words(&job.state) {
+            "held" if reasons.first().is_some_and(|why| why.starts_with("waits for")) => {
+                "waiting for another job"
+            }
+            words => words,
+        };
+        let mut cells = row![id, &job.name, user, Text::styled(state, class), job.slots, since];
         let places = job
             .places
             .iter()
@@ -63,7 +70,7 @@ pub(super) fn table<'a>(
             .map(|(queue, host)| Text { text: format!("{queue}@{host}"), ..context.host(host) });
         let more =
             (job.places.len() > PLACES_MAX).then(|| format!("and {} more", job.places.len() - PLACES_MAX));
-        cells.push(places.chain(more.into_iter().chain(overview.why_waiting(job)).map(Text::from)).collect());
+        cells.push(places.chain(more.into_iter().chain(reasons).map(Text::from)).collect());
         cells
     };
     page.table(

@@ -54,6 +54,21 @@ pub(super) fn add(context: &Context, page: &mut Page) {
         ("Flushes", format!("{}/s", load.total.flushes).into()),
         ("Mean latency", latency(&load.total)),
     ]));
+    page.heading("Largest consumers");
+    table(context, load.consumers.iter(), page);
+}
+
+/// Adds the rates of a job, if it is among the largest consumers.
+pub(super) fn add_job(context: &Context, job: u64, page: &mut Page) {
+    let consumers = context.seen.load.current().into_iter().flat_map(|load| &load.consumers);
+    let own = Vec::from_iter(consumers.filter(|consumer| consumer.workload == Workload::Job(job)));
+    if !own.is_empty() {
+        page.heading("Present load of the whole job");
+        table(context, own.into_iter(), page);
+    }
+}
+
+fn table<'a>(context: &Context, consumers: impl Iterator<Item = &'a Consumer>, page: &mut Page) {
     let line = |Consumer { workload, user, host, share, rates }: &Consumer| {
         row![
             name(context, workload),
@@ -67,10 +82,9 @@ pub(super) fn add(context: &Context, page: &mut Page) {
             latency(rates)
         ]
     };
-    page.heading("Largest consumers");
     page.table(
         &["Name", "User", "Host", "Share", "Read", "Written", "Metadata", "Flushes", "Latency"],
-        load.consumers.iter().map(line),
+        consumers.map(line),
         "No program uses the filesystem.",
     );
 }

@@ -21,6 +21,7 @@ use super::page::{Block, Chart, Page, Text, row};
 use crate::alerts::Board;
 use crate::observation::Observation;
 use crate::probe::Seen;
+use crate::storage::Brick;
 
 /// What a page says in place of a part that has never been read.
 const UNKNOWN: &str = "This has not been read yet.";
@@ -126,13 +127,8 @@ fn master_hosts(seen: &Observation) -> impl Iterator<Item = &String> {
     processes.map(|process| &process.host)
 }
 
-fn brick_hosts(seen: &Observation) -> impl Iterator<Item = &String> {
-    seen.storage
-        .any()
-        .into_iter()
-        .flat_map(|storage| &storage.data)
-        .flat_map(|data| &data.bricks)
-        .map(|brick| &brick.host)
+fn bricks(seen: &Observation) -> impl Iterator<Item = &Brick> {
+    seen.storage.any().into_iter().flat_map(|storage| &storage.data).flat_map(|data| &data.bricks)
 }
 
 /// The hosts of the charts of the masters.
@@ -142,7 +138,7 @@ pub(super) fn masters(seen: &Observation) -> BTreeSet<String> {
 
 /// The hosts of the charts of the disk servers.
 pub(super) fn disk_servers(seen: &Observation) -> BTreeSet<String> {
-    with_agents(seen, brick_hosts(seen))
+    with_agents(seen, bricks(seen).map(|brick| &brick.host))
 }
 
 /// The charts that several pages have.

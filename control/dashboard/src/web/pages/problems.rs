@@ -2,6 +2,7 @@
 //!
 //! 1. The verdict is healthy only if every check was made (`an_unread_cluster_is_not_healthy`).
 //! 2. The list stays short however many hosts fail (`like_problems_share_a_card`).
+//! 3. The verdict is not healthy while something should run and does not (`a_stopped_agent_is_not_healthy`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,6 +12,7 @@ use super::Context;
 use crate::checks::{self, Report};
 use crate::finding::{Area, Finding, Kind, Severity};
 use crate::format::counted;
+use crate::observation::Observation;
 use crate::remedy::Remedy;
 use crate::web::page::{Block, Card, Text};
 
@@ -112,27 +114,55 @@ fn gap(context: &Context, area: Area, report: Option<&Report>) -> Option<String>
         _ => subject.clone(),
     };
     let unknown = report.unknown.iter().filter(|(_, subject)| !has_no_agent(subject));
-    let subjects = BTreeSet::from_iter(unknown.map(with_noun));
+    // An awaited brick can have the sizes of an earlier report.
+    let bricks =
+        super::bricks(&context.seen).filter(|brick| area == Area::Storage && brick.state == "awaited");
+    let awaited = bricks.map(|brick| format!("brick {}", brick.id));
+    let subjects = BTreeSet::from_iter(unknown.map(with_noun).chain(awaited));
     let more = if subjects.len() > SUBJECTS_MAX { " and others" } else { "" };
     let named = Vec::from_iter(subjects.into_iter().take(SUBJECTS_MAX));
     (!named.is_empty() && report.findings.is_empty())
         .then(|| format!("{name} (no report from {}{more})", named.join(", ")))
 }
 
+/// What does not run, although no check calls it a problem. A host that an elastic queue has switched off is absent.
+fn not_running(seen: &Observation) -> Vec<String> {
+    let mut all = Vec::new();
+    if let Some(overview) = seen.scheduler.any() {
+        let hosts = |state: HostState| overview.hosts.iter().filter(move |(_, host)| host.state == state);
+        all.extend(hosts(HostState::Stopped).map(|(name, _)| format!("the agent on {name}")));
+        if hosts(HostState::Up).count() == 0 && overview.jobs.iter().any(|job| job.state == "qw") {
+            all.push("the waiting jobs (no host is up)".to_owned());
+        }
+    }
+    let vms = seen.vms.any().into_iter().flatten().filter(|vm| vm.state == vm::Condition::Waiting);
+    all.extend(vms.map(|vm| format!("the VM {} (it waits for a host)", vm.name)));
+    if all.len() > SUBJECTS_MAX {
+        all.truncate(SUBJECTS_MAX);
+        all.push("and others".to_owned());
+    }
+    all
+}
+
 fn verdict(context: &Context, reports: &[Option<Report>], problems: &[Group]) -> Block {
     let gaps =
         Area::ALL.iter().zip(reports).filter_map(|(area, report)| gap(context, *area, report.as_ref()));
     let gaps = Vec::from_iter(gaps);
+    let stopped = not_running(&context.seen);
     let count = counted(problems.len(), "problem");
     let headline = match problems.iter().map(|problem| problem.severity).max() {
         Some(Severity::Critical) => Text::styled(format!("Something does not work: {count}"), "critical"),
         Some(Severity::Warning) => Text::styled(format!("The cluster needs attention: {count}"), "warning"),
+        None if !stopped.is_empty() => Text::styled("Not everything runs", "warning"),
         None if gaps.is_empty() && context.banners().is_empty() => {
             Text::styled("The cluster is healthy", "good")
         }
         None => Text::styled("Not everything could be checked", "unknown"),
     };
-    Block::Verdict(headline, (!gaps.is_empty()).then(|| format!("Not checked: {}.", gaps.join("; "))))
+    let lists = [("Not running", stopped), ("Not checked", gaps)];
+    let lists = lists.iter().filter(|(_, list)| !list.is_empty());
+    let details = Vec::from_iter(lists.map(|(label, list)| format!("{label}: {}.", list.join("; "))));
+    Block::Verdict(headline, (!details.is_empty()).then(|| details.join(" ")))
 }
 
 fn grouped(problems: Vec<Group>) -> Vec<Block> {
@@ -174,12 +204,13 @@ pub(super) fn blocks(context: &Context) -> Vec<Block> {
 mod tests {
     use std::sync::Arc;
 
+    use monitor::overview::{Host, Job, Overview};
+    use queue::sample::Details;
     use serde_json::json;
 
     use super::*;
     use crate::alerts::Board;
     use crate::alerts::delivery::Failed;
-    use crate::observation::Observation;
     use crate::storage::{Brick, Chain, Data, Storage};
     use crate::web::pages::Params;
 
@@ -198,12 +229,50 @@ mod tests {
 
     #[test]
     fn an_unread_cluster_is_not_healthy() {
-        let bricks = vec![Brick { id: 7, state: "awaited", ..Brick::default() }];
+        let bricks = vec![
+            Brick { id: 7, state: "new", ..Brick::default() },
+            Brick { id: 8, state: "awaited", total_bytes: 1 << 40, free_bytes: 1 << 40, ..Brick::default() },
+        ];
         let data = Data { bricks, chains: vec![Chain::default()], ..Data::default() };
         let storage = Ok::<_, String>(Storage { data: Some(data), ..Storage::default() }).into();
         let blocks = shown(Board::default(), Observation { storage, ..Observation::default() });
-        let expected = "Not everything could be checked. Not checked: storage (no report from brick 7); scheduler (not read yet);";
+        let expected = "Not everything could be checked. Not checked: storage (no report from brick 7, brick 8); scheduler (not read yet);";
         assert!(blocks.len() == 1 && blocks[0].starts_with(expected), "{blocks:?}");
+    }
+
+    #[test]
+    fn a_stopped_agent_is_not_healthy() {
+        let dir = tempfile::tempdir().unwrap();
+        files::layout::create(dir.path(), &[queue::paths::create]).unwrap();
+        let seen = |state: HostState, job_state: &str| {
+            let mut overview = Overview::load(dir.path()).unwrap();
+            let host = Host {
+                state,
+                arch: String::new(),
+                metrics: [("load".to_owned(), 0.0_f64.into())].into(),
+                details: Details::default(),
+                instances: Vec::new(),
+            };
+            overview.hosts.insert("n".into(), host);
+            overview.jobs.push(Job {
+                id: 1,
+                name: String::new(),
+                user: String::new(),
+                group: String::new(),
+                state: job_state.to_owned(),
+                tasks: String::new(),
+                task_count: 1,
+                slots: 1,
+                since_ms: 0,
+                places: Vec::new(),
+            });
+            Observation { scheduler: Ok::<_, String>(overview).into(), ..Observation::default() }
+        };
+        let blocks = shown(Board::default(), seen(HostState::Stopped, "hqw"));
+        assert!(blocks[0].starts_with("Not everything runs. Not running: the agent on n. "), "{blocks:?}");
+        assert_eq!(not_running(&seen(HostState::Absent, "qw")), ["the waiting jobs (no host is up)"]);
+        assert_eq!(not_running(&seen(HostState::Absent, "hqw")), [""; 0], "a host that is switched off");
+        assert_eq!(not_running(&seen(HostState::Up, "qw")), [""; 0]);
     }
 
     #[test]

@@ -30,7 +30,8 @@ fn volume_row(volume: &Volume) -> Vec<Cell> {
 
 fn note_if_shortened(rows: usize, command: &str, page: &mut Page) {
     if rows >= ROWS_MAX {
-        let note = format!("The first {ROWS_MAX} are shown. `brickyard {command} list` shows more.");
+        let note =
+            format!("The first {ROWS_MAX} are shown. The command brickyard {command} list shows more.");
         page.blocks.push(Block::Note(note.into()));
     }
 }
