@@ -471,6 +471,8 @@ mod tests {
             ("brickyard io limit --job 1 --cred c", &["--bytes <RATE>", "--operations <RATE>"]),
             ("brickyard io limit --bytes 1M --cred c", &["--job <N>", "--user <NAME>"]),
             ("brickyard io limit --job 1 --bytes 100 --cred c", &["1M or more"]),
+            ("brickyard io limit --job 5.1 --bytes 1M --cred c", &["all tasks", "--job 5"]),
+            ("brickyard io limit --job 1 --bytes 50MB/s --cred c", &["is not a size"]),
             ("brickyard io limit --user root --bytes 1M --cred c", &["root cannot be limited"]),
             ("brickyard mirror a", &["<TARGET>", "see \"brickyard mirror --help\""]),
             ("brickyard mirror a b --every 1s", &["10 s or more"]),

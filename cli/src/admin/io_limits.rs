@@ -31,7 +31,7 @@ pub enum Command {
 #[group(required = true, multiple = false)]
 struct Target {
     /// The number of the job
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = job_number)]
     job: Option<u64>,
     /// The name or UID of the user
     #[arg(long, value_name = "NAME", value_parser = uid)]
@@ -71,9 +71,16 @@ fn uid(name: &str) -> Result<u32, String> {
     }
 }
 
+fn job_number(text: &str) -> Result<u64, String> {
+    text.parse().map_err(|_| match text.split_once('.').map(|(job, _)| job.parse::<u64>()) {
+        Some(Ok(job)) => format!("a limit applies to all tasks of a job: give --job {job}"),
+        _ => "give the number of a job".to_owned(),
+    })
+}
+
 fn byte_rate(text: &str) -> Result<u64, String> {
-    match units::parse_size(text) {
-        Ok(rate @ LOWEST_BYTE_RATE..) => Ok(rate),
+    match units::parse_size(text)? {
+        rate @ LOWEST_BYTE_RATE.. => Ok(rate),
         _ => Err("give a rate of 1M or more".to_owned()),
     }
 }
@@ -127,6 +134,9 @@ async fn change(cluster: &ClusterOptions, limit: IoLimit) -> Result<ExitCode> {
     );
     if let Some(why) = order(&admin, Order::LimitIo(limit)).await? {
         bail!("unexpected reply from the namespace: {why:?}");
+    }
+    if matches!(limit.target, IoTarget::Job(_)) && is_known(&after) {
+        eprintln!("brickyard: the number is not checked: the limit applies to whichever job has or gets it");
     }
     list(&admin, cluster).await
 }

@@ -6,13 +6,17 @@ use std::collections::BTreeMap;
 use std::io::{IsTerminal, stdout};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::mpsc::{self, RecvTimeoutError, SyncSender};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::Args;
 use files::layout::Layout;
 use files::units::size;
 use files::users;
+use fs_client::volume::VolumeError;
 use plan::JobId;
+use rustix::io::Errno;
 use serde_json::{Value, json};
 use wire::meta::load::{ClusterLoad, IoCounts, REPORT_EVERY, Workload};
 
@@ -25,6 +29,9 @@ const DEFAULT_ROWS: usize = 10;
 const TABLES: usize = 6;
 /// Moves the cursor to the top, and clears the screen.
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[J";
+/// The longest wait for a reading. The mount's own deadline does not cover the lookups before the read.
+const DEADLINE: Duration = Duration::from_secs(6);
+const TIMED_OUT: i32 = Errno::TIMEDOUT.raw_os_error();
 const RATE_COLUMNS: [&str; 7] =
     [">READ/S", ">WRITE/S", ">CALLS/S", ">META/S", ">FLUSH/S", ">POLL/S", ">LATENCY"];
 
@@ -41,7 +48,7 @@ pub struct Options {
     json: bool,
 }
 
-/// The names of the jobs in the load. A job that is not in the queue has `None`.
+/// The names of the jobs in the load. A job that the queue does not know has `None`.
 type JobNames = BTreeMap<u64, Option<String>>;
 
 /// Prints the load once, or on a terminal until a signal arrives.
@@ -49,16 +56,26 @@ type JobNames = BTreeMap<u64, Option<String>>;
 /// # Errors
 /// There is no mount, or it cannot read the load.
 pub fn run(options: &Options) -> Result<ExitCode> {
-    let dir = match &options.dir {
-        Some(dir) => dir.clone(),
-        // A cluster without a scheduler has no control directory.
-        None => commands::control_directory()
-            .or_else(|error| fs_client::mount_that_has(Path::new(".")).ok_or(error))?,
-    };
+    let (sender, readings) = mpsc::sync_channel(0);
+    let given = options.dir.clone();
+    std::thread::spawn(move || keep_reading(given, &sender));
+    let is_live = !options.json && stdout().is_terminal();
     let mut names = JobNames::new();
     loop {
-        let load = fs_client::volume::cluster_load(&dir)
-            .with_context(|| format!("cannot read the load through {}", dir.display()))?;
+        let reading = match readings.recv_timeout(DEADLINE) {
+            Err(RecvTimeoutError::Timeout) => {
+                let text = "the mount or the leader does not answer; see `brickyard status`".to_owned();
+                Err(VolumeError::Failed { errno: TIMED_OUT, text }.into())
+            }
+            received => received?,
+        };
+        let (dir, load) = match reading {
+            Err(error) if is_live && is_timeout(&error) => {
+                println!("{CLEAR_SCREEN}brickyard: {}", one_line(&error));
+                continue;
+            }
+            reading => reading?,
+        };
         if let Err(error) = learn_names(&dir, &load, &mut names) {
             eprintln!("brickyard: cannot read the names of jobs: {}", one_line(&error));
         }
@@ -67,13 +84,39 @@ pub fn run(options: &Options) -> Result<ExitCode> {
             return Ok(ExitCode::SUCCESS);
         }
         let text = as_text(&load, &names, options.rows.map_or_else(fitting_rows, usize::from));
-        if !stdout().is_terminal() {
+        if !is_live {
             print!("{text}");
             return Ok(ExitCode::SUCCESS);
         }
         print!("{CLEAR_SCREEN}{text}");
+    }
+}
+
+fn default_dir() -> Result<PathBuf> {
+    // A cluster has no control directory until its first master starts.
+    let root = std::env::var_os("BRICKYARD_ROOT").filter(|root| !root.is_empty());
+    let near = PathBuf::from(root.unwrap_or_else(|| ".".into()));
+    Ok(commands::control_directory().or_else(|error| fs_client::mount_that_has(&near).ok_or(error))?)
+}
+
+/// Sends the load and the directory through which it was read, until the receiver is gone.
+fn keep_reading(mut known: Option<PathBuf>, readings: &SyncSender<Result<(PathBuf, ClusterLoad)>>) {
+    loop {
+        let reading = known.clone().map_or_else(default_dir, Ok).and_then(|dir| {
+            known = Some(dir.clone());
+            let load = fs_client::volume::cluster_load(&dir)
+                .with_context(|| format!("cannot read the load through {}", dir.display()))?;
+            Ok((dir, load))
+        });
+        if readings.send(reading).is_err() {
+            return;
+        }
         std::thread::sleep(REPORT_EVERY);
     }
+}
+
+fn is_timeout(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref::<VolumeError>(), Some(VolumeError::Failed { errno: TIMED_OUT, .. }))
 }
 
 /// Each table also has an empty line and a header. The summary and the cursor take a line each.
@@ -101,7 +144,9 @@ fn learn_names(dir: &Path, load: &ClusterLoad, names: &mut JobNames) -> Result<(
     let mount = fs_client::mount_that_has(dir).context("the mount is not in the mount table")?;
     let queue = queue::recover::view(&Layout::new(&mount.join(".cluster")))?.queue;
     for job in new_jobs {
-        names.insert(job, queue.jobs.get(&JobId(job)).map(|job| job.new.name.clone()));
+        let ended = || queue.finished.iter().map(|ended| &ended.new).find(|new| new.id == JobId(job));
+        let new = queue.jobs.get(&JobId(job)).map(|job| &job.new).or_else(ended);
+        names.insert(job, new.map(|new| new.name.clone()));
     }
     Ok(())
 }
