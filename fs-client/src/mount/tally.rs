@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use wire::id::Ino;
-use wire::meta::load::{Consumer, IoCounts};
+use wire::meta::load::{Consumer, IoCounts, Workload};
 
 use crate::locked;
 
@@ -36,7 +36,7 @@ pub(super) enum Kind {
     Create,
     /// Any other metadata operation.
     Change,
-    /// A `close`, or a request that the kernel makes as part of a read or write. Only its time counts.
+    /// A `close`, a wait for a limit, or a request that the kernel makes as part of a read or write. Only its time counts.
     Incidental,
 }
 
@@ -74,6 +74,14 @@ pub(super) struct Tally {
 impl Tally {
     pub(super) fn new(consumer: Consumer) -> Tally {
         Tally { consumer, counted: Mutex::default() }
+    }
+
+    /// The number of the consumer's job.
+    pub(super) fn job(&self) -> Option<u64> {
+        match self.consumer.workload {
+            Workload::Job { job, .. } => Some(job),
+            Workload::Other | Workload::Vm(_) => None,
+        }
     }
 
     /// Returns the counts, and starts again at zero.

@@ -22,6 +22,10 @@ fn limit_holds_up_only_its_user() -> Result<()> {
     let dir = cluster.mountpoint().join("shared");
     std::fs::create_dir(&dir)?;
     std::fs::set_permissions(&dir, Permissions::from_mode(0o777))?;
+    // The other mount writes it, so the first one has no page of it.
+    let cold = elsewhere.with_file_name("cold");
+    std::fs::write(&cold, vec![1; 8 << 20])?;
+    std::fs::set_permissions(&cold, Permissions::from_mode(0o644))?;
     let shell = |uid: u32, script: &str| Run::as_user(uid, "sh").args(["-ec", script]).cwd(&dir);
 
     let listed = cluster.json(&format!("io limit --user {LIMITED} --bytes 1M"), None)?;
@@ -38,13 +42,18 @@ fn limit_holds_up_only_its_user() -> Result<()> {
     wait::until_true("a further writer begins", PATIENCE, || Ok(dir.join("killed").exists()))?;
     killed.0.kill()?;
     wait::until_true("the killed writer ends", PATIENCE, || Ok(killed.0.try_wait()?.is_some()))?;
-    shell(OTHER, "ls -l").limit(PATIENCE).ok()?;
+    // A second handle reads through the page cache. Its first read is due after the writers' requests.
+    let mut reader =
+        shell(LIMITED, "exec 3<../cold 4<../cold; : >reading; exec cat <&4 >/dev/null").start()?;
+    wait::until_true("the limited reader begins", PATIENCE, || Ok(dir.join("reading").exists()))?;
+    shell(OTHER, "ls -l; cat ../cold >/dev/null").limit(PATIENCE).ok()?;
     // This recalls the write leases of the limited user's files.
     Run::sh("cat -- * >/dev/null").cwd(&elsewhere).limit(PATIENCE).ok()?;
 
     let listed = cluster.json(&format!("io unlimit --user {LIMITED}"), None)?;
     ensure!(listed == json!({ "limits": [] }), "{listed}");
     wait::until_true("the writers end", PATIENCE, || Ok(writers.0.try_wait()?.is_some()))?;
+    wait::until_true("the reader ends", PATIENCE, || Ok(reader.0.try_wait()?.is_some()))?;
     for number in 1..=WRITERS {
         let content = std::fs::read(elsewhere.join(number.to_string())).context("a writer's file")?;
         ensure!(content.len() == 2 << 20, "file {number} has {} bytes", content.len());

@@ -28,6 +28,7 @@ use super::recheck::Recheck;
 use super::root::Root;
 use super::same_call::SameCall;
 use super::sqlite::SharedMemoryFiles;
+use super::tally::{Kind, Meter};
 use super::trash;
 use super::volume::{self, ControlHandle};
 use crate::client::guards::{Scope, inherit};
@@ -340,10 +341,20 @@ impl Handler for Adapter {
             return None;
         }
         let generation = self.io_limits.generation();
-        let until = self.io_limits.charge(request.uid, self.load.job_of(request), charge)?;
-        let limits = self.io_limits.clone();
-        let must_end = Box::new(move || limits.generation() != generation);
-        Some(Delay { runtime: self.client.runtime().clone(), until, must_end })
+        let tally = self.load.tally_of(request);
+        let until = self.io_limits.charge(request.uid, tally.job(), charge)?;
+        let ino = self.ino(request.node);
+        // The kernel keeps the pages of such a read locked, so every other reader of the file would wait too.
+        let locks_pages = matches!(request.operation, Operation::Read { past_pages: false, .. });
+        let (limits, load, own) = (self.io_limits.clone(), self.load.clone(), tally.clone());
+        let must_end = Box::new(move || {
+            limits.generation() != generation || (locks_pages && load.is_open_for_others(ino, &own))
+        });
+        if must_end() {
+            return None;
+        }
+        let meter = Meter { tally, kind: Kind::Incidental, ino, started: std::time::Instant::now() };
+        Some(Delay { runtime: self.client.runtime().clone(), until, must_end, meter })
     }
 
     fn forget(&self, node: u64, lookups: u64) {

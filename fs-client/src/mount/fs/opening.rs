@@ -48,8 +48,9 @@ impl Opener {
         } else if can_map_direct && self.client.make_stream(&file) {
             flags = OPEN_DIRECT;
         }
+        let ino = file.ino();
         let handle = self.files.insert(file);
-        self.load.opened(handle, reply.tally());
+        self.load.opened(handle, ino, reply.tally());
         (handle, flags)
     }
 

@@ -4,8 +4,9 @@
 //! inode for it. The wait therefore ends early:
 //!
 //! 1. when the process is killed or exits (`limit_holds_up_only_its_user`),
-//! 2. while the mount waits for any lock of the kernel, as it does for a recall, and
-//! 3. at a handover.
+//! 2. while the mount waits for any lock of the kernel, as it does for a recall,
+//! 3. at a handover, and
+//! 4. for a read into the page cache, when another user or job opens the file (`limit_holds_up_only_its_user`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +19,7 @@ use super::interrupts::is_dying;
 use super::request::Request;
 use super::serve::Dispatcher;
 use crate::mount::process;
+use crate::mount::tally::Meter;
 
 /// The first pause before a check whether a wait must end early. Each further one is twice as long.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(5);
@@ -29,6 +31,8 @@ pub(in crate::mount) struct Delay {
     pub(in crate::mount) until: Instant,
     /// Whether the handler needs the wait to end now.
     pub(in crate::mount) must_end: Box<dyn Fn() -> bool + Send + Sync>,
+    /// Counts the time of the wait.
+    pub(in crate::mount) meter: Meter,
 }
 
 /// The kernel sends no signal to a process that is closing its files at its exit.
@@ -43,7 +47,9 @@ impl Dispatcher {
             return false;
         }
         let Ok(request) = Request::parse(bytes, self.agreed.flags) else { return false };
-        let Some(Delay { runtime, until, must_end }) = self.handler.delay(&request) else { return false };
+        let Some(Delay { runtime, until, must_end, meter }) = self.handler.delay(&request) else {
+            return false;
+        };
         let thread = request.pid;
         let dispatcher = self.clone();
         let device = device.clone();
@@ -59,6 +65,7 @@ impl Dispatcher {
                 }
                 pause = LONGEST_PAUSE.min(2 * pause);
             }
+            meter.finish(None);
             let is_holding = gate.is_holding();
             dispatcher.dispatch(&device, &bytes, *is_holding);
             gate.delayed.leave();

@@ -95,8 +95,8 @@ impl Sums {
 #[derive(Debug, Default)]
 pub(super) struct Load {
     threads: [Mutex<HashMap<ThreadKey, Thread>>; SHARDS],
-    /// The tally of the thread that opened each handle.
-    openers: RwLock<HashMap<u64, Arc<Tally>>>,
+    /// The file of each handle, and the tally of the thread that opened it.
+    openers: RwLock<HashMap<u64, (Ino, Arc<Tally>)>>,
     /// The tallies that are in use or have counts. Locked last.
     tallies: Mutex<Vec<Arc<Tally>>>,
     sums: Mutex<Sums>,
@@ -110,7 +110,7 @@ impl Load {
         let opener = kinds::cached_handle(&request.operation).and_then(|handle| {
             self.openers.read().unwrap_or_else(PoisonError::into_inner).get(&handle).cloned()
         });
-        if let Some(tally) = opener {
+        if let Some((_, tally)) = opener {
             return Some(Meter { tally, kind, ino, started });
         }
         let key = ThreadKey { number: request.pid, uid: request.uid };
@@ -120,13 +120,17 @@ impl Load {
         }))
     }
 
-    /// The number of the job that the thread of a request belongs to.
-    pub(super) fn job_of(&self, request: &Request<'_>) -> Option<u64> {
+    /// The tally of the thread of a request.
+    pub(super) fn tally_of(&self, request: &Request<'_>) -> Arc<Tally> {
         let key = ThreadKey { number: request.pid, uid: request.uid };
-        self.with_thread(key, Instant::now(), workload::of, |thread| match thread.tally.consumer.workload {
-            Workload::Job { job, .. } => Some(job),
-            Workload::Other | Workload::Vm(_) => None,
-        })
+        self.with_thread(key, Instant::now(), workload::of, |thread| thread.tally.clone())
+    }
+
+    /// Whether another user or job than that of `own` has a file open. It visits every handle.
+    pub(super) fn is_open_for_others(&self, ino: Ino, own: &Tally) -> bool {
+        let is_other = |tally: &Tally| tally.consumer.uid != own.consumer.uid || tally.job() != own.job();
+        let openers = self.openers.read().unwrap_or_else(PoisonError::into_inner);
+        openers.values().any(|(file, tally)| *file == ino && is_other(tally))
     }
 
     fn with_thread<T>(
@@ -154,9 +158,9 @@ impl Load {
     }
 
     /// Records the tally of the request that has opened a file.
-    pub(super) fn opened(&self, handle: u64, tally: Option<&Arc<Tally>>) {
+    pub(super) fn opened(&self, handle: u64, ino: Ino, tally: Option<&Arc<Tally>>) {
         if let Some(tally) = tally {
-            self.openers.write().unwrap_or_else(PoisonError::into_inner).insert(handle, tally.clone());
+            self.openers.write().unwrap_or_else(PoisonError::into_inner).insert(handle, (ino, tally.clone()));
         }
     }
 
@@ -242,6 +246,21 @@ mod tests {
             successor.save().iter().map(|(task, counts)| (task.job, counts.flushes)).collect();
         assert_eq!(flushes, [(1, 2), (3, 1), (4, 1)]);
         assert_eq!(locked(&load.tallies).len(), 2, "the tally of job 1 is still listed");
+    }
+
+    #[test]
+    fn only_another_user_or_job_shares_a_file() {
+        let tally = |uid, workload| Arc::new(Tally::new(Consumer { uid, workload }));
+        let load = Load::default();
+        let own = tally(7, job(1));
+        load.opened(1, Ino(5), Some(&tally(7, Workload::Job { job: 1, task: 2 })));
+        load.opened(2, Ino(6), Some(&tally(8, job(2))));
+        for other in [tally(8, job(1)), tally(7, job(2)), tally(7, Workload::Other)] {
+            assert!(!load.is_open_for_others(Ino(5), &own));
+            load.opened(3, Ino(5), Some(&other));
+            assert!(load.is_open_for_others(Ino(5), &own));
+            load.closed(3);
+        }
     }
 
     #[test]
