@@ -163,9 +163,12 @@ fn older_snapshot_keeps_no_file_that_it_lacks() {
         site.leased.insert(ino, file);
     }
     site.write_chunk(ino, 0, 1);
-    site.release(ino);
+    // Only its writer can link the file, so the snapshot must not release it.
+    let leased = std::mem::take(&mut site.leased);
     site.keep_snapshot();
+    site.leased = leased;
     site.world.fs(FsRequest::Link { ino, parent, name: name("f"), checked: None.into() }).unwrap();
+    site.release(ino);
     let newer = site.keep_snapshot();
     site.world.unlink(parent, "f").unwrap();
     assert_frees(&mut site, newer, 1);
