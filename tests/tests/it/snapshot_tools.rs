@@ -153,7 +153,7 @@ fn restic_and_tar_read_only_the_changed_files() -> Result<()> {
     cluster.restart()?;
     sh(&cluster, &format!("name=two; {tar}"))?;
     let archived = sh(&cluster, "tar -tf /srv/nightly/two.tar | grep -v '/$' | sort")?;
-    assert_eq!(archived, "./a/new\n./changed\n./late\n");
+    assert_eq!(archived, "./a/new\n./changed\n./late");
     for commands in [as_root, as_user.as_str()] {
         assert_eq!(restic(&cluster, "two", commands)?, [1, 2, 20].map(Some));
     }
