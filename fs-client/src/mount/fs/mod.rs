@@ -346,7 +346,9 @@ impl Handler for Adapter {
         let ino = self.ino(request.node);
         // The kernel keeps the pages of such a read locked, so every other reader of the file would wait too.
         let locks_pages = matches!(request.operation, Operation::Read { past_pages: false, .. });
-        let (limits, load, own) = (self.io_limits.clone(), self.load.clone(), tally.clone());
+        let limits = self.io_limits.clone();
+        let load = self.load.clone();
+        let own = tally.clone();
         let must_end = Box::new(move || {
             limits.generation() != generation || (locks_pages && load.is_open_for_others(ino, &own))
         });

@@ -66,7 +66,8 @@ pub(super) struct Side {
 impl Side {
     /// Opens what `DIR/.snapshots/NAME` shows, even if a stored entry has the name `.snapshots`.
     pub fn open(volume: &Volume, below: &Path, snapshot: SnapshotInfo) -> Result<Side> {
-        let (root, name) = (Node::directory(volume.path())?, &snapshot.name);
+        let root = Node::directory(volume.path())?;
+        let name = &snapshot.name;
         // Only the raw view has the set-ID bits, the capabilities and the volume's inode numbers.
         let step = volume.path_from_directory(name, geteuid().is_root());
         let step = step.context("this mount is too old for a rollback; upgrade it")?;

@@ -223,7 +223,8 @@ mod tests {
     /// Rule 2.
     #[test]
     fn changes_of_a_snapshot_are_refused() {
-        let (live, frozen) = (Ino(2), SnapshotDir::new(Ino(2)).ino());
+        let live = Ino(2);
+        let frozen = SnapshotDir::new(live).ino();
         let name = || Name::new("a").unwrap();
         let link = |ino, parent| FsRequest::Link { ino, parent, name: name(), checked: Default::default() };
         let rename = |parent, new_parent| {
