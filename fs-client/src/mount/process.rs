@@ -60,12 +60,6 @@ pub(super) fn supplementary_groups(thread: u32, uid: u32) -> Option<Vec<u32>> {
     parse_groups(&read(thread, "status")?, uid)
 }
 
-/// The umask of a thread. `None` if it has ended.
-pub(super) fn umask(thread: u32) -> Option<u16> {
-    let status = read(thread, "status")?;
-    u16::from_str_radix(status.lines().find_map(|line| line.strip_prefix("Umask:"))?.trim(), 8).ok()
-}
-
 /// The effective capabilities of a thread. `None` if its groups are unknown, or if its user namespace lacks an inode's owner or group.
 pub(super) fn capabilities(thread: u32, uid: u32, (owner, group): (u32, u32)) -> Option<u64> {
     let status = read(thread, "status").filter(|status| parse_groups(status, uid).is_some())?;

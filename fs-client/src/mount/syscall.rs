@@ -1,4 +1,4 @@
-//! Finds out whether a thread's lookup belongs to a call that creates an entry. The kernel's request does not say so.
+//! Finds out which call a thread's lookup belongs to. The kernel's request does not say so.
 //!
 //! `/proc` shows the call only to a process that may trace the thread. Its files can wait for an `execve`, which may
 //! wait for this mount, so a thread that serves requests must not read them.
@@ -55,32 +55,43 @@ fn memory(thread: u32, address: u64, len: usize) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// The path that a waiting thread is about to create. `None` for any other call, and if `/proc` does not show it.
-pub(super) fn created_path(thread: u32) -> Option<PathBuf> {
+/// What a call does with the last name of its path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Create,
+    Status,
+}
+
+/// The path that a waiting thread creates, or whose status it asks for. `None` for any other call, and if `/proc` does not show it.
+pub(super) fn named_path(thread: u32) -> Option<(Purpose, PathBuf)> {
+    use Purpose::{Create, Status};
     let Call { number, arguments } = Call::of(thread)?;
     let creates = |flags: u64| flags & libc::O_CREAT as u64 != 0;
     let flags_at = |address| Some(u64::from_ne_bytes(memory(thread, address, 8)?.try_into().ok()?));
-    let index = match number {
-        libc::SYS_mkdirat | libc::SYS_mknodat => 1,
-        libc::SYS_openat if creates(arguments[2]) => 1,
-        libc::SYS_openat2 if creates(flags_at(arguments[2])?) => 1,
-        libc::SYS_symlinkat => 2,
-        libc::SYS_linkat | libc::SYS_renameat2 => 3,
+    let (purpose, index) = match number {
+        libc::SYS_mkdirat | libc::SYS_mknodat => (Create, 1),
+        libc::SYS_openat if creates(arguments[2]) => (Create, 1),
+        libc::SYS_openat2 if creates(flags_at(arguments[2])?) => (Create, 1),
+        libc::SYS_symlinkat => (Create, 2),
+        libc::SYS_linkat | libc::SYS_renameat2 => (Create, 3),
         #[cfg(target_arch = "x86_64")]
-        libc::SYS_mkdir | libc::SYS_mknod | libc::SYS_creat => 0,
+        libc::SYS_mkdir | libc::SYS_mknod | libc::SYS_creat => (Create, 0),
         #[cfg(target_arch = "x86_64")]
-        libc::SYS_open if creates(arguments[1]) => 0,
+        libc::SYS_open if creates(arguments[1]) => (Create, 0),
         #[cfg(target_arch = "x86_64")]
-        libc::SYS_symlink | libc::SYS_link | libc::SYS_rename => 1,
+        libc::SYS_symlink | libc::SYS_link | libc::SYS_rename => (Create, 1),
         #[cfg(target_arch = "x86_64")]
-        libc::SYS_renameat => 3,
+        libc::SYS_renameat => (Create, 3),
         // This is `renameat`, which the crate `libc` does not name there.
         #[cfg(target_arch = "aarch64")]
-        38 => 3,
+        38 => (Create, 3),
+        libc::SYS_newfstatat | libc::SYS_statx => (Status, 1),
+        #[cfg(target_arch = "x86_64")]
+        libc::SYS_stat | libc::SYS_lstat => (Status, 0),
         _ => return None,
     };
     let bytes = memory(thread, arguments[index], MAX_PATH_BYTES)?;
-    Some(OsStr::from_bytes(bytes.split(|byte| *byte == 0).next()?).into())
+    Some((purpose, OsStr::from_bytes(bytes.split(|byte| *byte == 0).next()?).into()))
 }
 
 #[cfg(test)]

@@ -61,7 +61,6 @@ pub(crate) struct Adapter {
     same_call: Arc<SameCall<(Attr, u64)>>,
     by_name: Arc<ByName>,
     lookups: Arc<Lookups>,
-    hiding: Arc<Hiding>,
     pub(super) pages: Arc<PageCache>,
     pub(super) kernel: Arc<KernelPages>,
     shared_memory: Arc<SharedMemoryFiles>,
@@ -113,7 +112,6 @@ mod snapshots;
 mod watches;
 mod xattrs;
 
-use hiding::Hiding;
 pub(super) use saved::SavedAdapter;
 pub use xattrs::SYNC_XATTR;
 use xattrs::is_neither;
@@ -160,7 +158,6 @@ impl Adapter {
             (Arc::new(PageCache::new(client.clone(), kernel.clone())), Arc::<Lookups>::default());
         let lent = Arc::new(Lent::new(client.clone(), root, pages.clone(), kernel.clone(), lookups.clone()));
         Self {
-            hiding: Arc::new(Hiding::new(lent.clone())),
             lent,
             pages,
             kernel,

@@ -86,7 +86,7 @@ impl Adapter {
         let (is_watch, thread) = (changes::is_watch(entry), caller.thread);
         // The lookup of a trash waits for the delegated removals.
         let is_trash = entry == TRASH_NAME;
-        let hiding = (entry == SNAPSHOTS_NAME).then(|| self.hiding.clone());
+        let is_snapshots = entry == SNAPSHOTS_NAME;
         let pending = match self.needs_recheck(caller) {
             true => self.lookups.begin(caller, (parent, entry)),
             false => PendingLookup::default(),
@@ -101,7 +101,7 @@ impl Adapter {
         };
         if !is_watch
             && !is_trash
-            && hiding.is_none()
+            && !is_snapshots
             && let Some(found) = self.client.known_name(parent, &entry)
             && found.as_ref().is_none_or(|attr| self.lent.has_rights(attr))
         {
@@ -119,10 +119,8 @@ impl Adapter {
             }
             let changes = client.changes();
             let mut found = client.lookup(parent, entry.clone()).await;
-            if let Some(hiding) = hiding
-                && matches!(found, Err(Error::Fs(FsError::NotFound)))
-            {
-                found = Box::pin(hiding.look_up(&client, thread, parent)).await;
+            if is_snapshots && matches!(found, Err(Error::Fs(FsError::NotFound))) {
+                found = Box::pin(super::hiding::look_up(&client, thread, parent)).await;
             }
             let found = match found {
                 Ok(attr) if is_virtual(attr.ino) => {

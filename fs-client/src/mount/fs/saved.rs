@@ -92,7 +92,6 @@ impl Adapter {
             lookups: _,
             // Caches.
             same_call: _,
-            hiding: _,
             pages: _,
             kernel: _,
         } = self;

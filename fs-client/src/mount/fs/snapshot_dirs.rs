@@ -164,11 +164,11 @@ impl Adapter {
         let is_for_job = entry.starts_with(JOB_PREFIX.as_bytes());
         let entry = or_reply!(reply, name(entry));
         let visitor = self.visitor(request);
-        let hiding = self.hiding.clone();
         self.spawn(reply, |client, reply| async move {
             let volume = or_reply!(reply, client.listed_volume(dir).await);
             if volume != dir.live && !is_for_job {
-                return hiding.replace(&client, visitor.caller, dir, reply).await;
+                // A plain `mkdir` must fail, or its user would believe in a new snapshot.
+                return reply.error(Errno::ROFS);
             }
             let user = User { client: &client, uid: visitor.caller.uid };
             match user.take(volume, entry.clone()).await {

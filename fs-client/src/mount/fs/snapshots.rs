@@ -20,7 +20,6 @@ use crate::client::{CAPABILITIES, Client, OpenOptions, Reader, SnapshotDir, Styl
 use crate::error::Error;
 use crate::mount::convert::{self, answer_xattr, errno, name};
 use crate::mount::kernel::{Listing, OPEN_KEEP_CACHE, OPEN_NO_FLUSH, Operation, Reply, Request};
-use crate::mount::lookups::Caller;
 use crate::mount::volume::MARKER;
 
 /// How long the kernel may cache what never changes.
@@ -117,15 +116,6 @@ impl Adapter {
             }
             (O::RmDir { name }, Some(dir)) if dir.style == Style::Names => {
                 self.delete_snapshot(request.uid, dir, name, reply)
-            }
-            (O::SetAttr(_) | O::Create { .. } | O::MkNod { .. } | O::Symlink { .. }, Some(dir))
-                if dir.style == Style::Names =>
-            {
-                let hiding = self.hiding.clone();
-                let caller = Caller::of(request);
-                self.spawn(reply, |client, reply| async move {
-                    hiding.replace(&client, caller, dir, reply).await
-                });
             }
             (O::Rename { new_parent, .. }, _) if !is_virtual(self.ino(new_parent)) => {
                 reply.error(Errno::XDEV)

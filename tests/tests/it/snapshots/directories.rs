@@ -82,9 +82,9 @@ pub(super) fn stored_entry_hides_the_snapshots(site: Site<'_>) -> Result<()> {
         "mkdir -p {0..9} source/.snapshots/1; echo text >source/.snapshots/1/file; mkdir .snapshots/s
          ls {0..9}/.snapshots/s",
     )?;
-    site.fails(ANN, "mkdir 0/.snapshots/new", MISSING)?;
+    site.fails(ANN, "mkdir 0/.snapshots/new", READ_ONLY)?;
     site.fails(ANN, "rmdir 0/.snapshots/s", READ_ONLY)?;
-    site.fails(BOB, "cp -r source/. 0", READ_ONLY)?;
+    site.fails(BOB, "cp -r source/. 0", "Permission denied")?;
     site.prints(ANN, "ls -A 0; ls 0/.snapshots", "s")?;
     site.run(
         ANN,
@@ -95,7 +95,32 @@ pub(super) fn stored_entry_hides_the_snapshots(site: Site<'_>) -> Result<()> {
     )?;
     site.prints(ANN, "stat -c %A {0..6}/.snapshots | cut -c1 | tr -d '\\n'; ls 0/.snapshots", "d-lp--d")?;
     site.run(ANN, "for copy in 7 8 9 synced copied; do diff -r source $copy; done")?;
-    site.prints(ANN, "rm -r {0,1,7}/.snapshots; ls {0,1,7}/.snapshots | grep -cx s; ls .snapshots", "3\ns")
+    site.prints(ANN, "rm -r {0,1,7}/.snapshots; ls {0,1,7}/.snapshots | grep -cx s; ls .snapshots", "3\ns")?;
+    copiers_create_the_entry(site)?;
+    copiers_read_the_snapshots(site)
+}
+
+/// Each program copies `.snapshots` of every type into directories that a snapshot has.
+fn copiers_create_the_entry(site: Site<'_>) -> Result<()> {
+    let script = "mkdir -p kinds/{empty/.snapshots,filled/.snapshots/1,file,link} to-{0..5}/{empty,filled,file,link}
+        echo text | tee kinds/file/.snapshots kinds/filled/.snapshots/1/file; chmod 750 kinds/filled/.snapshots
+        ln -sT target kinds/link/.snapshots; mkdir .snapshots/t
+        cp -r kinds/. to-0; cp -a kinds/. $PWD/to-1; rsync -rl kinds/ to-2; rsync -aO kinds/ to-3
+        for kind in empty filled file link; do cp -a kinds/$kind/.snapshots to-4/$kind; done
+        list() { (cd $1; find . -printf '%p %M %l\\n' | sort); }
+        for copy in to-{0..4}; do diff <(list kinds) <(list $copy) >&2; diff -r --no-dereference kinds $copy >&2; done
+        cp -r .snapshots/t/kinds/. to-5; diff <(list kinds) <(list to-5) >&2
+        cd kinds; git init -q; git add .; git -c user.name=a -c user.email=a@b commit -qm first
+        rm -r */.snapshots; git checkout -q .; git diff --exit-code >&2; test -L link/.snapshots";
+    site.run(ANN, script)
+}
+
+fn copiers_read_the_snapshots(site: Site<'_>) -> Result<()> {
+    let script = "mkdir -p work/out; cd work; echo text >file; git init -q; mkdir ../.snapshots/u; ln -s .snapshots/u last
+        cp last/file out/0; cp -r .snapshots/ out/1; rsync .snapshots/u/file out/2
+        git -C .snapshots/u rev-parse --absolute-git-dir >&2; (cd .snapshots/u; git ls-files -o >&2)
+        cat out/{0,1/u/file,2} | grep -c text";
+    site.prints(ANN, script, "3")
 }
 
 pub(super) fn bind_mount_of_a_subdirectory_has_snapshots(site: Site<'_>) -> Result<()> {
