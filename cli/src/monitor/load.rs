@@ -7,6 +7,7 @@ use anyhow::{Context, Result, bail, ensure};
 use dashboard::load::{Consumer, Load, Rates, Workload};
 use dashboard::observation::ReadLoad;
 use tokio::runtime::Runtime;
+use wire::io_limit::{IoLimit, IoTarget};
 use wire::meta::load::{self, ClusterLoad, IoCounts, LoadRequest};
 use wire::meta::{ClusterReply, ClusterRequest};
 use wire::version::{Added, LOAD};
@@ -32,7 +33,7 @@ fn rates(counts: &IoCounts) -> Rates {
 }
 
 /// Adds up the tasks of each job, so that an array is one consumer.
-fn observed(cluster: &ClusterLoad) -> Load {
+fn observed(cluster: &ClusterLoad, limits: &[IoLimit]) -> Load {
     let mut sums = BTreeMap::<(u32, Workload), IoCounts>::new();
     let mut busiest_hosts = BTreeMap::new();
     for row in &cluster.consumers {
@@ -49,8 +50,13 @@ fn observed(cluster: &ClusterLoad) -> Load {
         let host = busiest_hosts.remove(&key).unwrap_or_default();
         let (uid, workload) = key;
         let share = 100.0 * counts.weight() as f64 / cluster.total.weight().max(counts.weight()) as f64;
+        let is_limited = limits.iter().any(|limit| match limit.target {
+            IoTarget::Job(job) => workload == Workload::Job(job),
+            IoTarget::User(user) => user == uid,
+        });
         Consumer {
             workload,
+            is_limited,
             user: files::users::label(uid),
             host,
             share: share.round() as u64,
@@ -61,26 +67,22 @@ fn observed(cluster: &ClusterLoad) -> Load {
     Load { total: rates(&cluster.total), consumers }
 }
 
-/// `is_finalized` saves the request for the map once the cluster has the version.
-async fn ask(admin: &Admin, is_finalized: &mut bool) -> Result<Box<ClusterLoad>> {
-    *is_finalized = *is_finalized || admin.map().await?.version() >= LOAD;
-    ensure!(*is_finalized, "mounts report it after `brickyard upgrade finalize`");
+async fn ask(admin: &Admin) -> Result<Load> {
+    let map = admin.map().await?;
+    ensure!(map.version() >= LOAD, "mounts report it after `brickyard upgrade finalize`");
     match admin.cluster(ClusterRequest::Load(Added(LoadRequest::Read { paths_of: Some(NO_USER) }))).await? {
-        ClusterReply::Load(Added(cluster)) => Ok(cluster),
+        ClusterReply::Load(Added(cluster)) => Ok(observed(&cluster, &map.io_limits)),
         other => bail!("unexpected reply from the namespace: {other:?}"),
     }
 }
 
 /// The function must not run on an asynchronous thread.
 pub(super) fn reader(runtime: Runtime, admin: Admin) -> ReadLoad {
-    let mut is_finalized = false;
     Box::new(move || {
         let asked = runtime.block_on(async {
-            tokio::time::timeout(ANSWER_LIMIT, ask(&admin, &mut is_finalized))
-                .await
-                .context("no leader answers")?
+            tokio::time::timeout(ANSWER_LIMIT, ask(&admin)).await.context("no leader answers")?
         });
-        asked.map(|cluster| observed(&cluster)).map_err(|error| one_line(&error))
+        asked.map_err(|error| one_line(&error))
     })
 }
 
@@ -97,7 +99,11 @@ mod tests {
             rates: counts(calls),
         };
         let consumers = vec![row(1, 1, "a", 40), row(2, 1, "b", 35), row(2, 2, "c", 25)];
-        let shown = observed(&ClusterLoad { total: counts(100), consumers, ..ClusterLoad::default() });
+        let limit =
+            IoLimit { target: IoTarget::Job(1), bytes_per_second: None, operations_per_second: Some(40) };
+        let shown =
+            observed(&ClusterLoad { total: counts(100), consumers, ..ClusterLoad::default() }, &[limit]);
+        assert_eq!(Vec::from_iter(shown.consumers.iter().map(|one| one.is_limited)), [false, true]);
         let shown =
             Vec::from_iter(shown.consumers.into_iter().map(|one| (one.workload, one.host, one.share)));
         assert_eq!(shown, [(Workload::Job(2), "b".to_owned(), 60), (Workload::Job(1), "a".to_owned(), 40)]);

@@ -31,6 +31,8 @@ pub enum Workload {
 pub struct Consumer {
     /// The job or VM.
     pub workload: Workload,
+    /// Whether the administrator has limited its I/O, or that of its user.
+    pub is_limited: bool,
     /// The user's name, or else the number.
     pub user: String,
     /// The host on which it is busiest.

@@ -69,7 +69,7 @@ pub(super) fn add_job(context: &Context, job: u64, page: &mut Page) {
 }
 
 fn table<'a>(context: &Context, consumers: impl Iterator<Item = &'a Consumer>, page: &mut Page) {
-    let line = |Consumer { workload, user, host, share, rates }: &Consumer| {
+    let line = |Consumer { workload, is_limited, user, host, share, rates }: &Consumer| {
         row![
             name(context, workload),
             Text::link(user, url("/jobs", &[("user", user.as_str())])),
@@ -79,11 +79,12 @@ fn table<'a>(context: &Context, consumers: impl Iterator<Item = &'a Consumer>, p
             throughput(rates.written_bytes),
             format!("{}/s", rates.metadata_ops),
             format!("{}/s", rates.flushes),
-            latency(rates)
+            latency(rates),
+            if *is_limited { "yes" } else { "no" }
         ]
     };
     page.table(
-        &["Name", "User", "Host", "Share", "Read", "Written", "Metadata", "Flushes", "Latency"],
+        &["Name", "User", "Host", "Share", "Read", "Written", "Metadata", "Flushes", "Latency", "Limited"],
         consumers.map(line),
         "No program uses the filesystem.",
     );
