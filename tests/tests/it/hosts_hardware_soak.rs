@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::ScopedJoinHandle;
 use std::time::{Duration, Instant};
 
@@ -251,5 +251,76 @@ fn a_check_of_data_reads_all_disks_at_once() -> Result<()> {
     let read = bytes_read() - read_before;
     ensure!(read >= stored, "the check read {read} of {stored} bytes");
     ensure!(intervals.with_all_disks * 3 >= intervals.with_any_disk, "the disks took turns: {intervals:?}");
+    cluster.finish()
+}
+
+const BUSY_USER: u32 = 4001;
+const QUIET_USER: u32 = 4002;
+const BUSY_READERS: u64 = 256;
+
+/// Gives the calling thread its own descriptors and a user.
+fn become_user(uid: u32) -> Result<()> {
+    kernel::own_files()?;
+    Ok(rustix::thread::set_thread_uid(rustix::thread::Uid::from_raw(uid))?)
+}
+
+/// Reads one extent after the other, and counts them.
+fn count_reads(path: &Path, reader: u64, reads: &AtomicU64, stop: &AtomicBool) -> Result<()> {
+    become_user(BUSY_USER)?;
+    let file = File::options().read(true).custom_flags(libc::O_DIRECT).open(path)?;
+    let mut found = vec![0; EXTENT_BYTES];
+    while !stop.load(Ordering::Relaxed) {
+        file.read_exact_at(&mut found, reader * CHUNK_BYTES)?;
+        reads.fetch_add(1, Ordering::Relaxed);
+    }
+    Ok(())
+}
+
+/// Each busy reader always has a read waiting. In the order of arrival, all of those would end before a later request.
+#[test]
+fn a_quiet_user_passes_the_queue_at_a_hard_disk() -> Result<()> {
+    let hardware = Hardware { hard_disks: true, ..Hardware::default() };
+    let mut cluster = HostCluster::prepare_with_servers_on(ONE_BRICK, 1, hardware)?;
+    set_brick_speed(&cluster, Speed::UNLIMITED)?;
+    cluster.start_mount()?;
+    cluster.wait_whole(LIMIT)?;
+    let source = cluster.mountpoint().join("read");
+    let own = cluster.mountpoint().join("own");
+    write_sparse_file(&source, BUSY_READERS)?;
+    std::fs::create_dir(&own)?;
+    std::os::unix::fs::chown(&own, Some(QUIET_USER), None)?;
+    set_brick_speed(&cluster, Speed::HARD_DISK)?;
+
+    let (reads, stop) = (AtomicU64::new(0), AtomicBool::new(false));
+    let count = || reads.load(Ordering::Relaxed);
+    let quiet_work = || -> Result<Vec<u64>> {
+        become_user(QUIET_USER)?;
+        wait::until_true("the readers have begun", LIMIT, || Ok(count() > 2 * BUSY_READERS))?;
+        let round = |number: usize| {
+            let before = count();
+            write_and_sync(&own.join(number.to_string()), &seed::bytes(2, 0, 16 << 10))?;
+            let sizes = std::fs::read_dir(&own)?.map(|entry| Ok(entry?.metadata()?.len()));
+            ensure!(sizes.collect::<Result<Vec<_>>>()? == vec![16 << 10; number]);
+            Ok(count() - before)
+        };
+        (1..=9).map(round).collect()
+    };
+    let mut passed_by = std::thread::scope(|scope| {
+        let (source, reads, stop) = (&source, &reads, &stop);
+        let readers =
+            (0..BUSY_READERS).map(|reader| scope.spawn(move || count_reads(source, reader, reads, stop)));
+        let readers = Vec::from_iter(readers);
+        let counts = join(scope.spawn(quiet_work));
+        stop.store(true, Ordering::Relaxed);
+        readers.into_iter().try_for_each(join).and(counts)
+    })?;
+    passed_by.sort_unstable();
+    eprintln!("reads during a synced write and a listing: {passed_by:?}");
+    ensure!(
+        passed_by[passed_by.len() / 2] < BUSY_READERS / 2,
+        "the quiet user waited for {passed_by:?} reads"
+    );
+    // The brick may warn of its overload.
+    cluster.allow_log("WARN");
     cluster.finish()
 }
