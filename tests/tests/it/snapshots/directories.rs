@@ -96,12 +96,12 @@ pub(super) fn stored_entry_hides_the_snapshots(site: Site<'_>) -> Result<()> {
     site.prints(ANN, "stat -c %A {0..6}/.snapshots | cut -c1 | tr -d '\\n'; ls 0/.snapshots", "d-lp--d")?;
     site.run(ANN, "for copy in 7 8 9 synced copied; do diff -r source $copy; done")?;
     site.prints(ANN, "rm -r {0,1,7}/.snapshots; ls {0,1,7}/.snapshots | grep -cx s; ls .snapshots", "3\ns")?;
-    copiers_create_the_entry(site)?;
-    copiers_read_the_snapshots(site)
+    copiers_create_the_entry(&site)?;
+    copiers_read_the_snapshots(&site)
 }
 
 /// Each program copies `.snapshots` of every type into directories that a snapshot has.
-fn copiers_create_the_entry(site: Site<'_>) -> Result<()> {
+fn copiers_create_the_entry(site: &Site<'_>) -> Result<()> {
     let script = "mkdir -p kinds/{empty/.snapshots,filled/.snapshots/1,file,link} to-{0..5}/{empty,filled,file,link}
         echo text | tee kinds/file/.snapshots kinds/filled/.snapshots/1/file; chmod 750 kinds/filled/.snapshots
         ln -sT target kinds/link/.snapshots; mkdir .snapshots/t
@@ -115,7 +115,7 @@ fn copiers_create_the_entry(site: Site<'_>) -> Result<()> {
     site.run(ANN, script)
 }
 
-fn copiers_read_the_snapshots(site: Site<'_>) -> Result<()> {
+fn copiers_read_the_snapshots(site: &Site<'_>) -> Result<()> {
     let script = "mkdir -p work/out; cd work; echo text >file; git init -q; mkdir ../.snapshots/u; ln -s .snapshots/u last
         cp last/file out/0; cp -r .snapshots/ out/1; rsync .snapshots/u/file out/2
         git -C .snapshots/u rev-parse --absolute-git-dir >&2; (cd .snapshots/u; git ls-files -o >&2)
