@@ -59,25 +59,30 @@ fn memory(thread: u32, address: u64, len: usize) -> Option<Vec<u8>> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
     Create,
-    Status,
+    /// It asks for the status, or opens something that need not be a directory.
+    Look,
 }
 
-/// The path that a waiting thread creates, or whose status it asks for. `None` for any other call, and if `/proc` does not show it.
+/// The path that a waiting thread creates or looks at. `None` for any other call, and if `/proc` does not show it.
 pub(super) fn named_path(thread: u32) -> Option<(Purpose, PathBuf)> {
-    use Purpose::{Create, Status};
+    use Purpose::{Create, Look};
     let Call { number, arguments } = Call::of(thread)?;
-    let creates = |flags: u64| flags & libc::O_CREAT as u64 != 0;
+    let of_open = |flags: u64| match (flags & libc::O_CREAT as u64, flags & libc::O_DIRECTORY as u64) {
+        (0, 0) => Some(Look),
+        (0, _) => None,
+        _ => Some(Create),
+    };
     let flags_at = |address| Some(u64::from_ne_bytes(memory(thread, address, 8)?.try_into().ok()?));
     let (purpose, index) = match number {
         libc::SYS_mkdirat | libc::SYS_mknodat => (Create, 1),
-        libc::SYS_openat if creates(arguments[2]) => (Create, 1),
-        libc::SYS_openat2 if creates(flags_at(arguments[2])?) => (Create, 1),
+        libc::SYS_openat => (of_open(arguments[2])?, 1),
+        libc::SYS_openat2 => (of_open(flags_at(arguments[2])?)?, 1),
         libc::SYS_symlinkat => (Create, 2),
         libc::SYS_linkat | libc::SYS_renameat2 => (Create, 3),
         #[cfg(target_arch = "x86_64")]
         libc::SYS_mkdir | libc::SYS_mknod | libc::SYS_creat => (Create, 0),
         #[cfg(target_arch = "x86_64")]
-        libc::SYS_open if creates(arguments[1]) => (Create, 0),
+        libc::SYS_open => (of_open(arguments[1])?, 0),
         #[cfg(target_arch = "x86_64")]
         libc::SYS_symlink | libc::SYS_link | libc::SYS_rename => (Create, 1),
         #[cfg(target_arch = "x86_64")]
@@ -85,9 +90,9 @@ pub(super) fn named_path(thread: u32) -> Option<(Purpose, PathBuf)> {
         // This is `renameat`, which the crate `libc` does not name there.
         #[cfg(target_arch = "aarch64")]
         38 => (Create, 3),
-        libc::SYS_newfstatat | libc::SYS_statx => (Status, 1),
+        libc::SYS_newfstatat | libc::SYS_statx => (Look, 1),
         #[cfg(target_arch = "x86_64")]
-        libc::SYS_stat | libc::SYS_lstat => (Status, 0),
+        libc::SYS_stat | libc::SYS_lstat => (Look, 0),
         _ => return None,
     };
     let bytes = memory(thread, arguments[index], MAX_PATH_BYTES)?;

@@ -28,11 +28,7 @@ fn is_about_to_create(thread: u32) -> bool {
         Some((Purpose::Create, path)) => {
             path.file_name().is_some_and(|last| last.as_encoded_bytes() == SNAPSHOTS_NAME)
         }
-        Some((Purpose::Status, path)) => {
-            ends_at_the_name(&path)
-                && process::read(thread, "comm")
-                    .is_some_and(|name| looks_before_creating(name.trim_end(), &path))
-        }
+        Some((Purpose::Look, path)) => ends_at_the_name(&path) && looks_before_creating(thread, &path),
         None => false,
     }
 }
@@ -42,12 +38,14 @@ fn ends_at_the_name(path: &Path) -> bool {
     path.as_os_str().as_encoded_bytes().rsplit(|byte| *byte == b'/').next() == Some(SNAPSHOTS_NAME)
 }
 
-/// Whether a program asks for the status of this path because it may create it.
-fn looks_before_creating(program: &str, path: &Path) -> bool {
-    match program {
-        "cp" | "mv" | "rsync" => true,
-        // With absolute paths, it asks for the ancestors of a repository, which may be in a snapshot.
-        "git" => path.is_relative(),
+/// Whether a thread's program looks at this path because it may create it, and not on its way into a snapshot.
+fn looks_before_creating(thread: u32, path: &Path) -> bool {
+    match process::read(thread, "comm").as_deref().map(str::trim_end) {
+        Some("cp" | "mv") => true,
+        // It looks at the ancestors of a repository by their absolute paths.
+        Some("git") => path.is_relative(),
+        // It looks at each ancestor of an argument such as `--compare-dest`.
+        Some("rsync") => process::read(thread, "cmdline").is_some_and(|words| !words.contains(".snapshots/")),
         _ => false,
     }
 }

@@ -118,6 +118,7 @@ fn copiers_create_the_entry(site: &Site<'_>) -> Result<()> {
 fn copiers_read_the_snapshots(site: &Site<'_>) -> Result<()> {
     let script = "mkdir -p work/out; cd work; echo text >file; git init -q; mkdir ../.snapshots/u; ln -s .snapshots/u last
         cp last/file out/0; cp -r .snapshots/ out/1; rsync .snapshots/u/file out/2
+        rsync -a --compare-dest=$PWD/.snapshots/u file out/same/; rmdir out/same
         git -C .snapshots/u rev-parse --absolute-git-dir >&2; (cd .snapshots/u; git ls-files -o >&2)
         cat out/{0,1/u/file,2} | grep -c text";
     site.prints(ANN, script, "3")
