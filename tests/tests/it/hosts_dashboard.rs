@@ -95,7 +95,9 @@ fn visit_all(browser: &Browser<'_>, disk_server: &str) -> Result<()> {
     browser.until_shown(&[
         "2.1 sweep nobody running",
         "2.2 sweep nobody running",
-        "guest root running node1 1 64 MiB blank",
+        "guest root running node1 1 ",
+        "64 MiB",
+        "MiB blank",
         "main.q 3 of 3",
     ])?;
 

@@ -282,6 +282,9 @@ fn a_quiet_user_passes_the_queue_at_a_hard_disk() -> Result<()> {
     let hardware = Hardware { hard_disks: true, ..Hardware::default() };
     let mut cluster = HostCluster::prepare_with_servers_on(ONE_BRICK, 1, hardware)?;
     set_brick_speed(&cluster, Speed::UNLIMITED)?;
+    cluster.bricks[0].stop()?;
+    cluster.bricks[0].set_env("BRICKYARD_READ_CACHE", "0");
+    cluster.bricks[0].start()?;
     cluster.start_mount()?;
     cluster.wait_whole(LIMIT)?;
     let source = cluster.mountpoint().join("read");
