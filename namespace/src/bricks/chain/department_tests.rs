@@ -169,6 +169,10 @@ fn lose_a_server_at_80_percent(mut site: Department) {
     assert!(is_settled(&site.map));
     site.assert_even();
     let mut facts = site.facts();
-    facts.space.values_mut().for_each(|space| space.free_bytes = DISK_BYTES / 100 * 7);
-    assert_eq!(too_full_to_repair(&site.map, &site.desired, &facts), [PoolId::DEFAULT]);
+    // A brick keeps 5 % free. Chains are smaller with more copies.
+    let needed = DISK_BYTES / 20 + site.sizes.values().max().unwrap();
+    for (free_bytes, too_full) in [(needed, [].as_slice()), (needed - 1, &[PoolId::DEFAULT])] {
+        facts.space.values_mut().for_each(|space| space.free_bytes = free_bytes);
+        assert_eq!(too_full_to_repair(&site.map, &site.desired, &facts), too_full);
+    }
 }
