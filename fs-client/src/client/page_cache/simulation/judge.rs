@@ -81,7 +81,7 @@ impl Judge {
     }
 
     /// The kernel raises its size at the end of a call. Assumes that another machine does not overwrite the added cells
-    /// before that, because a read would then end early (`docs/limits.md`, "After a stall or a suspend").
+    /// before that, because a read would then end early (`docs/limits.md`, "What Linux does not tell the mount").
     pub(super) fn extended(&mut self, change: ChangeId, cells: Range<usize>) {
         if self.calls[usize::from(change)].machine == Machine::This {
             self.effects.push(Effect { change, cells, value: None, is_stored: false });

@@ -122,7 +122,7 @@ impl Linux {
         self.schedule().before(Step::ApplyChange).await;
         let old_size = self.size();
         // Assumes that no `chmod` lowers the size after another machine has extended the file. The kernel would do that,
-        // and a read would end early (`docs/limits.md`, "After a stall or a suspend").
+        // and a read would end early (`docs/limits.md`, "What Linux does not tell the mount").
         if !truncates && to_cells(reply.attr.size) < old_size.min(self.cluster.size()) {
             return locked(&self.attributes).void();
         }

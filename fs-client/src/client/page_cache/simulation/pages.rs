@@ -128,7 +128,7 @@ impl Pages {
     /// The model clears pages only after a truncation, and after a reply that has lowered the size of an open file. The
     /// kernel also does so after a larger size, a `chmod`, a reply about a closed file and the fetch for a short `READ`,
     /// and before a write past its size. The mount cannot wait for those steps. The model assumes that they clear no
-    /// data that a reader then sees (`docs/limits.md`, "After a stall or a suspend").
+    /// data that a reader then sees (`docs/limits.md`, "What Linux does not tell the mount").
     pub(super) async fn clear(&self, schedule: &Schedule, mut cells: Range<usize>) {
         while let Some(page) = self.first_in(cells.clone()) {
             let Some(_locked) = self.lock(&page).await else { continue };
