@@ -8,10 +8,14 @@ use brickyard_tests::fleet::ROOT;
 use brickyard_tests::guests::hardware_of;
 use brickyard_tests::managed::{AGENT, MASTER, Managed};
 
-/// A new master refuses until it has a heartbeat of the target.
+/// A master refuses until it has a heartbeat of the target, also after a restart of the target's agent.
 fn migrate(to: &str) -> String {
     format!(
-        "until said=$(brickyard vm migrate a {to} 2>&1); do echo \"$said\" >&2; [[ $said = *'the master is new'* ]]; sleep 1; done"
+        "until said=$(brickyard vm migrate a {to} 2>&1); do
+             echo \"$said\" >&2
+             [[ $said = *'the master is new'* || $said = *'agent does not answer'* ]] || exit 1
+             sleep 1
+         done"
     )
 }
 
