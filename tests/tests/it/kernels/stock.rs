@@ -19,6 +19,8 @@ use brickyard_tests::wait;
 pub const NAME: &str = "stock";
 /// The deadline of a boot, a shutdown or a command.
 pub const LIMIT: Duration = Duration::from_secs(900);
+/// Under emulation, a CPU of Linux 5.10 can lose its timer while the kernel starts.
+const KERNEL_STARTS: u32 = 5;
 /// The address that the image has.
 const FIRST_ADDRESS: &str = "10.77.0.240";
 /// udev costs seconds of each boot, and only a mount by UUID needs it.
@@ -124,10 +126,29 @@ impl Stock {
             options.extend(UDEV_UNITS.map(|unit| format!(" systemd.mask=systemd-{unit}")));
         }
         args.extend(["-append".into(), options.into()]);
-        self.qemu
-            .insert(Process::new("qemu", &self.host, Path::new("qemu-system-x86_64"), args))
-            .spawn()
-            .map(drop)
+        for _ in 0..KERNEL_STARTS {
+            if self.start_kernel(args.clone())? {
+                return Ok(());
+            }
+            eprintln!("Linux {linux} has stalled before the start of systemd, and is started again");
+            self.cut_power()?;
+        }
+        bail!("Linux {linux} has stalled in {KERNEL_STARTS} starts")
+    }
+
+    /// Starts QEMU, and returns whether the kernel gets as far as systemd. Nothing of Brickyard runs before that.
+    fn start_kernel(&mut self, args: Vec<OsString>) -> Result<bool> {
+        std::fs::write(self.dir.join("console"), "")?;
+        self.qemu.insert(Process::new("qemu", &self.host, Path::new("qemu-system-x86_64"), args)).spawn()?;
+        wait::until("the kernel starts systemd", LIMIT, || {
+            let qemu = self.qemu.as_mut().context("the guest is off")?;
+            if let Some(status) = qemu.try_end()? {
+                bail!("QEMU has ended with {status}:\n{}", qemu.log().tail(20));
+            }
+            let console = self.console()?;
+            let has_started = console.contains("Welcome to");
+            Ok((has_started || console.contains("detected stalls on CPUs")).then_some(has_started))
+        })
     }
 
     /// The second half.
