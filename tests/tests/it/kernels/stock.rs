@@ -19,7 +19,7 @@ use brickyard_tests::wait;
 pub const NAME: &str = "stock";
 /// The deadline of a boot, a shutdown or a command.
 pub const LIMIT: Duration = Duration::from_secs(900);
-/// Under emulation, a CPU of Linux 5.10 can lose its timer while the kernel starts.
+/// The most tries for one boot. Under emulation, Linux 5.10 sometimes stalls before it starts systemd.
 const KERNEL_STARTS: u32 = 5;
 /// The address that the image has.
 const FIRST_ADDRESS: &str = "10.77.0.240";
