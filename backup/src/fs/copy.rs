@@ -4,20 +4,16 @@ use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Read, Seek};
 use std::ops::Range;
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
 
 use anyhow::{Context, Result, ensure};
-use rustix::fs::{self, FallocateFlags, FileType, Mode, OFlags, SeekFrom};
+use rustix::fs::{self, FallocateFlags, FileType, Mode, SeekFrom};
 use rustix::io::Errno;
 
-use super::Node;
-use super::sync::is_fuse;
+use super::{DirectHandle, Node};
 
 /// The most bytes between two reports of progress. A mount clones so many in constant time.
 const STEP_BYTES: u64 = 64 << 20;
-/// A shorter range of a patch is read with `O_DIRECT`, because a mount would read several times as much ahead.
-const DIRECT_BYTES: u64 = 16 << 20;
 /// A filesystem frees only whole blocks.
 const BLOCK_BYTES: u64 = 4096;
 
@@ -79,7 +75,7 @@ pub(crate) fn patch(from: &File, to: &File, ranges: &[Range<u64>], progress: Pro
     if to.metadata()?.len() != size {
         to.set_len(size)?;
     }
-    let direct = is_fuse(from)?.then(|| open_direct(from)).transpose()?;
+    let direct = DirectHandle::of(from)?;
     for range in ranges {
         let (mut offset, end) = (range.start, range.end.min(size));
         while offset < end {
@@ -88,24 +84,18 @@ pub(crate) fn patch(from: &File, to: &File, ranges: &[Range<u64>], progress: Pro
                 punch(to, offset..data.start, size)?;
             }
             offset = data.end;
-            match &direct {
-                Some(direct) if data.end - data.start < DIRECT_BYTES => {
+            match direct.for_range(&data) {
+                Some(direct) => {
                     let mut bytes = vec![0; (data.end - data.start) as usize];
                     direct.read_exact_at(&mut bytes, data.start)?;
                     to.write_all_at(&bytes, data.start)?;
                     progress(bytes.len() as u64)?;
                 }
-                _ => copy_bytes(from, to, data, progress)?,
+                None => copy_bytes(from, to, data, progress)?,
             }
         }
     }
     Ok(())
-}
-
-/// FUSE needs no alignment for `O_DIRECT`.
-fn open_direct(file: &File) -> io::Result<File> {
-    let flags = OFlags::RDONLY | OFlags::DIRECT | OFlags::CLOEXEC;
-    Ok(fs::open(format!("/proc/self/fd/{}", file.as_raw_fd()), flags, Mode::empty())?.into())
 }
 
 /// The first data of a file within a range.

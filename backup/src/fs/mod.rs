@@ -2,12 +2,14 @@
 
 mod attributes;
 mod copy;
+mod direct;
 mod flags;
 mod node;
 mod sync;
 
 pub(crate) use attributes::{Attributes, MAX_XATTR_BYTES, STAMP_XATTR};
 pub(crate) use copy::{copy_content, copy_file, create_file, fill, next_data, patch};
+pub(crate) use direct::DirectHandle;
 pub(crate) use flags::Flags;
 pub use node::Node;
 pub(crate) use node::{TRASH, is_trash, split};

@@ -18,7 +18,7 @@ use super::failures::{Failures, Scope};
 use super::workspace::{child, find};
 use super::{TooDeep, root};
 use crate::Monitor;
-use crate::fs::{Attributes, MAX_DEPTH, Node, next_data};
+use crate::fs::{Attributes, DirectHandle, MAX_DEPTH, Node, next_data};
 use crate::volume::Changes;
 
 const BUFFER_BYTES: u64 = 1 << 20;
@@ -192,8 +192,16 @@ impl<'a> Comparison<'a> {
     ) -> Result<bool> {
         let one = original.open_for_reading()?;
         let other = copy.open_for_reading()?;
+        // Read-ahead wastes nothing on a whole file.
+        let direct = match self.during {
+            Some(_) => [DirectHandle::of(&one)?, DirectHandle::of(&other)?],
+            None => Default::default(),
+        };
         for range in ranges {
-            if !self.has_same_range(&one, &other, range.start..range.end.min(copy.meta.len()))? {
+            let range = range.start..range.end.min(copy.meta.len());
+            let one = direct[0].for_range(&range).unwrap_or(&one);
+            let other = direct[1].for_range(&range).unwrap_or(&other);
+            if !self.has_same_range(one, other, range)? {
                 return Ok(false);
             }
         }

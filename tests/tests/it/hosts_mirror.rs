@@ -211,6 +211,20 @@ fn a_mirror_that_loses_its_link_ends_equal() -> Result<()> {
 }
 
 #[test]
+fn a_run_reads_back_only_the_changed_blocks() -> Result<()> {
+    let sites = Sites::start()?;
+    sh(&sites.source, "head -c 16M /dev/urandom > disk")?;
+    sites.mirror()?.ok()?;
+    sh(&sites.source, "dd if=/dev/urandom of=disk bs=1M count=1 conv=notrunc status=none")?;
+    let before = sites.far.mount.received_bytes()?;
+    sites.mirror()?.ok()?;
+    let received = sites.far.mount.received_bytes()? - before;
+    ensure!(received < 3 << 19, "the target's mount has received {received} bytes for a change of 1 MiB");
+    ensure_equal(&sites.source, &sites.target)?;
+    sites.finish()
+}
+
+#[test]
 fn a_site_switches_over_and_back() -> Result<()> {
     let mut sites = Sites::start()?;
     sites.run(&["--alert-after", "1s"])?;
