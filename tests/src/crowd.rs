@@ -13,7 +13,7 @@ use crate::{HostCluster, Shape, metrics, wait};
 const LIMIT: Duration = Duration::from_secs(120);
 /// The unit of the CPU times in `/proc`. Linux fixes it at 100 on x86-64 and ARM.
 const TICKS_PER_S: f64 = 100.0;
-/// The requests of bricks, of other namespace servers and of the exporter. A mount sends `members` and `clock` only at its start.
+/// The requests of bricks, of other namespace servers and of the exporter. A mount sends `members` and `clock` only rarely.
 const OF_SERVERS: [&str; 7] = ["peer", "heartbeat", "holdings", "next_map", "members", "clock", "status"];
 
 /// Three namespace servers, bricks, a master on a mount of class `ha`, and the hosts.

@@ -51,7 +51,8 @@ fn write_number(path: &Path, name: &str, number: u64) -> Result<()> {
     rustix::fs::setxattr(path, name, value.as_bytes(), XattrFlags::empty()).at("set an attribute of", path)
 }
 
-/// The count of the mount that `path` is on. It costs no request to the namespace.
+/// The count of the mount that `path` is on. The kernel first checks the permissions of `path`, which can cost a request
+/// to the namespace.
 pub fn count(path: &Path) -> Result<Option<u64>> {
     read_number(path, COUNT)
 }

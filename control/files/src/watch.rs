@@ -92,7 +92,8 @@ impl<T: Ord> Changes<T> {
         }
     }
 
-    fn is_empty(&self) -> bool {
+    /// Whether nothing has changed, and no scan is due.
+    pub fn is_empty(&self) -> bool {
         !self.scan && self.names.is_empty()
     }
 }

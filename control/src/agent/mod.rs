@@ -197,6 +197,11 @@ impl Agent {
         Ok(next)
     }
 
+    /// Whether a step has no work unless something changes.
+    fn is_idle(&self) -> bool {
+        self.runs.is_empty() && self.inbox.is_known() && self.inbox.offered().next().is_none()
+    }
+
     fn sync_names(&self, dir: &Path) -> Result<()> {
         if self.is_guarded { Ok(()) } else { self.disk.sync_dir(dir) }
     }

@@ -209,7 +209,9 @@ impl Process<'_> {
             if held.tenure().loss().is_some() {
                 return Ok(());
             }
-            if rollback::count(layout.root())? != rollbacks {
+            // Reading the count every second would double the requests of an idle host.
+            let has_work = !changes.is_empty() || !agent.is_idle() || Instant::now() >= next_beat;
+            if has_work && rollback::count(layout.root())? != rollbacks {
                 return Err(std::io::Error::other(Loss::RolledBack.to_string())).at("use", layout.root());
             }
             if changes.touches(&Dir::Config) {

@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use brickyard_tests::crowd::Crowd;
+use brickyard_tests::crowd::{Cost, Crowd};
 use brickyard_tests::{Shape, wait};
 
 /// The long polls have grown to their full length after this time.
 const SETTLE: Duration = Duration::from_secs(17);
-const WINDOW: Duration = Duration::from_secs(20);
+/// The period of the agent's heartbeats.
+const WINDOW: Duration = Duration::from_secs(10);
 
 /// The bounds are rates, so a slow machine does not break them.
 #[test]
@@ -19,14 +20,20 @@ fn an_idle_host_causes_few_requests_and_log_entries() -> Result<()> {
     crowd.master.stop()?;
     crowd.storage.mount.stop()?;
     std::thread::sleep(SETTLE);
-    let cost = crowd.cost_of(|| {
+    let rest = || {
         std::thread::sleep(WINDOW);
         Ok(())
-    })?;
-    eprintln!("{cost:?}");
-    ensure!(cost.entries >= 1.0, "the agent has sent no heartbeat: {cost:?}");
-    ensure!(cost.requests / cost.seconds < 3.0, "too many requests: {cost:?}");
-    ensure!(cost.entries / cost.seconds < 0.4, "too many log entries: {cost:?}");
+    };
+    let costs = [crowd.cost_of(rest)?, crowd.cost_of(rest)?];
+    eprintln!("{costs:?}");
+    let sum = |of: fn(&Cost) -> f64| costs.iter().map(of).sum::<f64>();
+    let entries = sum(|cost| cost.entries);
+    let seconds = sum(|cost| cost.seconds);
+    ensure!(entries >= 1.0, "the agent has sent no heartbeat: {costs:?}");
+    ensure!(entries / seconds < 0.4, "too many log entries: {costs:?}");
+    ensure!(sum(|cost| cost.requests) / seconds < 3.0, "too many requests: {costs:?}");
+    // One of the windows may have a full scan.
+    ensure!(costs.iter().any(|cost| cost.requests / cost.seconds < 1.3), "the host polls: {costs:?}");
     let (host, brick) =
         (crowd.storage.mounts[0].host(), crowd.storage.bricks[0].host().address().to_string());
     wait::until_true("the host has no connection to the brick", Duration::from_secs(90), || {
