@@ -218,6 +218,31 @@ mod tests {
     }
 
     #[test]
+    fn a_claim_that_returns_from_the_spool_stays() {
+        let (_dir, layout) = cluster();
+        let mut master = Master::for_test(&layout, files::disk::Disk::default()).unwrap();
+        submit(&layout);
+        master.scan().unwrap();
+        let claim = layout.claim(JobId(1));
+        let spooled = layout.spooled(JobId(1));
+        let mut now = Instant::now();
+        let mut sweep_after = |pause: Duration| {
+            now += pause;
+            master.sweep(now).unwrap();
+        };
+        sweep_after(Duration::from_secs(1));
+        sweep_after(Duration::from_secs(1));
+        std::fs::rename(&spooled, &claim).unwrap();
+        for pause in [Duration::from_secs(1), STREAMS_EVERY] {
+            sweep_after(pause);
+            assert!(claim.exists());
+        }
+        std::fs::copy(&claim, &spooled).unwrap();
+        sweep_after(Duration::from_secs(1));
+        assert!(!claim.exists(), "the spool has the submission");
+    }
+
+    #[test]
     fn first_id_advances_while_a_pass_is_under_way() {
         let (_dir, layout) = cluster();
         let mut master = Master::for_test(&layout, files::disk::Disk::default()).unwrap();

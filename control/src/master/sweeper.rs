@@ -9,6 +9,8 @@
 //! 2. A pass gives each tree a bounded time, and the next pass goes on behind the last one that it has reached.
 //! 3. A pass removes nothing once the mount shows a rollback of the namespace, which brings back files that are needed
 //!    (`a_pass_from_before_a_rollback_removes_nothing`).
+//! 4. The mount shows those files a moment before the rollback. The only submission of a job in the queue stays then too
+//!    (`a_claim_that_returns_from_the_spool_stays`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -17,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use files::disk::{self, Disk, UNFINISHED};
-use files::layout::Layout;
+use files::layout::{Layout, exists};
 use files::{At, Result, WarnOnce, drop_box, rollback, staging, tree};
 use plan::ids::plain_number;
 use plan::{JobId, Ranges};
@@ -114,7 +116,7 @@ impl Sweeper {
         self.dropped.extend(dropped.into_iter().map(|job| self.layout.spooled(job)));
         self.litter.extend(self.dropped.iter().cloned());
         let searches = [
-            self.find_claims(&used, &unspooled, now, &mut outcome),
+            self.find_claims(&used, &unspooled, jobs.as_ref(), now, &mut outcome),
             self.find_unfinished_requests(&self.layout.incoming(), now),
             self.find_rejected(),
             jobs.map_or(Ok(()), |jobs| self.find_streams(&jobs, now)),
@@ -174,18 +176,22 @@ impl Sweeper {
         &mut self,
         used: &Ranges,
         unspooled: &BTreeSet<JobId>,
+        queued: Option<&BTreeSet<JobId>>,
         now: Instant,
         outcome: &mut Outcome,
     ) -> Result<()> {
         let (ids, closed_ids, begun) = (self.layout.ids(), self.layout.closed_ids(), Instant::now());
         let mut others = Vec::new();
         for (name, age) in self.list(&ids, now)? {
-            match name.to_str().and_then(plain_number).map(JobId).filter(|job| unspooled.contains(job)) {
-                // A job that ends before the next pass needs no move.
-                Some(job) if job.0 >= used.first_gap(1) || age.is_zero() || begun.elapsed() >= REMOVE_FOR => {
+            match name.to_str().and_then(plain_number).map(JobId) {
+                Some(job) if unspooled.contains(&job) => {
+                    // A job that ends before the next pass needs no move.
+                    if job.0 < used.first_gap(1) && !age.is_zero() && begun.elapsed() < REMOVE_FOR {
+                        outcome.spooled.extend(self.spool(job)?.then_some(job));
+                    }
                 }
-                Some(job) => outcome.spooled.extend(self.spool(job)?.then_some(job)),
-                None => others.push((name, age)),
+                Some(job) if job.0 < used.first_gap(1) && self.may_need_claim(job, queued)? => {}
+                _ => others.push((name, age)),
             }
         }
         let claimed = self.unused_numbers(&ids, others, used);
@@ -200,6 +206,13 @@ impl Sweeper {
         }
         outcome.expired.extend(closed.iter().filter_map(if_old).take(INTAKE_MAX));
         Ok(())
+    }
+
+    /// Whether a job may be in the queue without a submission in the spool. Only some passes know the `queued` jobs.
+    fn may_need_claim(&self, job: JobId, queued: Option<&BTreeSet<JobId>>) -> Result<bool> {
+        let spooled = self.layout.spooled(job);
+        let has_ended = self.dropped.contains(&spooled) || queued.is_some_and(|jobs| !jobs.contains(&job));
+        Ok(!has_ended && !exists(&spooled)?)
     }
 
     /// Moves a claim into the spool. It replaces nothing, because any user can take the name of a claim that has moved.
