@@ -184,6 +184,7 @@ impl Process<'_> {
     }
 
     /// Returns at `stop`, and at the end of the lock. It fails when the count of rollbacks is no longer `rollbacks`.
+    /// An idle agent notices that by its next heartbeat.
     fn work(&mut self, layout: &Layout, held: &HeldLock, rollbacks: Option<u64>) -> Result<()> {
         let mut watch = Watch::new(self.stop.clone()).resting_when_quiet();
         watch.add(&layout.assign(&self.config.hostname), Dir::Assignments, Interest::Everything);

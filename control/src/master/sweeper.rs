@@ -9,8 +9,8 @@
 //! 2. A pass gives each tree a bounded time, and the next pass goes on behind the last one that it has reached.
 //! 3. A pass removes nothing once the mount shows a rollback of the namespace, which brings back files that are needed
 //!    (`a_pass_from_before_a_rollback_removes_nothing`).
-//! 4. The mount shows those files a moment before the rollback. The only submission of a job in the queue stays then too
-//!    (`a_claim_that_returns_from_the_spool_stays`).
+//! 4. A pass never removes the only submission of a job in the queue. A mount can show the files of a rollback a moment
+//!    before it shows the new count (`a_claim_that_returns_from_the_spool_stays`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
