@@ -440,7 +440,10 @@ pub async fn call(
     seq: u64,
     request: MetaRequest,
 ) -> Result<MetaReply, Status> {
-    let call = MetaCall { session, seq: CallSeq(seq), answered_below: CallSeq(0), request };
+    send(net, to, MetaCall { session, seq: CallSeq(seq), answered_below: CallSeq(0), request }).await
+}
+
+async fn send(net: &Net, to: Endpoint, call: MetaCall) -> Result<MetaReply, Status> {
     match net.request::<MetaProtocol>(&to, &call, Bytes::new(), Instant::now() + LONG).await {
         Ok((reply, _)) => Ok(reply),
         Err(CallError::Status(status)) => Err(status),
@@ -524,6 +527,15 @@ impl Client {
 
     pub async fn fs(&self, request: FsRequest) -> Result<FsReply, Status> {
         self.fs_as(self.next(), request).await
+    }
+
+    /// Sends a request that acknowledges all earlier replies, so none may be in flight. An endless loop of mutations
+    /// needs this, because it would reach [`namespace::config::REPLIES_PER_SESSION`].
+    pub async fn fs_acknowledging(&self, request: FsRequest) -> Result<MetaReply, Status> {
+        let seq = CallSeq(self.next());
+        let request = MetaRequest::Fs(request);
+        send(&self.net, self.to, MetaCall { session: Some(self.session), seq, answered_below: seq, request })
+            .await
     }
 
     pub async fn attr(&self, request: FsRequest) -> Result<Attr, Status> {

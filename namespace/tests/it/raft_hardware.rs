@@ -99,6 +99,12 @@ async fn snapshot_in_transit_pins_the_log() {
     let leader = servers.leader().await;
     let late = if leader == 2 { 1 } else { 2 };
     let load = Load::start(&servers, 4).await;
+    // The snapshot with which the server joined pins the log until a compaction has seen it catch up.
+    let joined_at = log_of(&servers, leader).1;
+    until("the leader has compacted its log", async || {
+        (log_of(&servers, leader).0 > joined_at).then_some(())
+    })
+    .await;
     servers.kill(late).await;
     let missed_from = log_of(&servers, leader).1;
     until("the leader has purged those entries", async || {

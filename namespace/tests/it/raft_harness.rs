@@ -314,6 +314,8 @@ pub(crate) struct Caller {
     pub(crate) target: Mutex<Endpoint>,
     pub(crate) session: Option<SessionId>,
     pub(crate) seq: AtomicU64,
+    /// The server may drop its stored replies below this number.
+    answered_below: AtomicU64,
     /// The timeout of one attempt.
     pub(crate) timeout: Duration,
 }
@@ -331,7 +333,15 @@ impl Caller {
         let target = Mutex::new(endpoints[0]);
         // Administrative requests wait for other servers, so they take longer.
         let timeout = Duration::from_secs(if role == Role::Admin { 30 } else { 2 });
-        Self { net, endpoints, target, session: None, seq: AtomicU64::new(0), timeout }
+        Self {
+            net,
+            endpoints,
+            target,
+            session: None,
+            seq: AtomicU64::new(0),
+            answered_below: AtomicU64::new(0),
+            timeout,
+        }
     }
 
     pub(crate) async fn call_once(
@@ -340,7 +350,8 @@ impl Caller {
         seq: u64,
         request: MetaRequest,
     ) -> Result<MetaReply, CallError> {
-        let call = MetaCall { session: self.session, seq: CallSeq(seq), answered_below: CallSeq(0), request };
+        let answered_below = CallSeq(self.answered_below.load(Ordering::SeqCst));
+        let call = MetaCall { session: self.session, seq: CallSeq(seq), answered_below, request };
         let deadline = Instant::now() + self.timeout;
         Ok(self.net.request::<MetaProtocol>(&to, &call, Bytes::new(), deadline).await?.0)
     }
@@ -380,6 +391,12 @@ impl Caller {
             MetaReply::Fs(reply) => Ok(reply),
             other => panic!("{other:?}"),
         }
+    }
+
+    /// Acknowledges all replies so far. No request may be in flight. A session that never does this gets `Busy` after
+    /// [`namespace::config::REPLIES_PER_SESSION`] mutations.
+    fn acknowledge(&self) {
+        self.answered_below.store(self.seq.load(Ordering::SeqCst) + 1, Ordering::SeqCst);
     }
 
     pub(crate) async fn mkdir(&self, text: &str) -> Result<FsReply, Status> {
@@ -424,6 +441,7 @@ impl Load {
                     let started = Instant::now();
                     // A second execution would fail with `EEXIST`.
                     assert!(matches!(caller.mkdir(&text).await, Ok(FsReply::Attr(_))), "{text}");
+                    caller.acknowledge();
                     let mut longest = longest.lock().unwrap();
                     *longest = started.elapsed().max(*longest);
                     created.lock().unwrap().push(text);

@@ -99,7 +99,7 @@ async fn backup_under_load_is_one_consistent_state() {
             let made = made.clone();
             async move {
                 for number in 0.. {
-                    writer.fs(mkdir(&number.to_string())).await.unwrap();
+                    writer.fs_acknowledging(mkdir(&number.to_string())).await.unwrap();
                     made.store(number + 1, Ordering::SeqCst);
                 }
             }
