@@ -18,7 +18,7 @@ use crate::store::db::current_dir;
 use crate::sync::lock;
 
 /// A disk hangs when one step has taken this long.
-const HUNG_AFTER: Duration = Duration::from_secs(3);
+pub(super) const HUNG_AFTER: Duration = Duration::from_secs(3);
 /// The interval at which the space is measured.
 const MEASURE_EVERY: Duration = Duration::from_secs(1);
 

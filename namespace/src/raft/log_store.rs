@@ -19,8 +19,10 @@ use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 use wire::codec;
 
+use super::election::ElectionPause;
 use super::journal::{Journal, LostEnd, Owner, RecordLocation};
 use super::types::{Entry, LogId, Types, Vote};
 use crate::disk::Disk;
@@ -69,6 +71,7 @@ pub struct Store {
     durable: Arc<AtomicU64>,
     /// The format of the namespace directory, which rises before an entry of a later version is stored.
     format: Option<Arc<DirFormat>>,
+    election_pause: Arc<ElectionPause>,
 }
 
 fn other(error: impl std::fmt::Display) -> io::Error {
@@ -219,6 +222,7 @@ impl Store {
             state: Arc::new(Mutex::new(state)),
             durable: Arc::new(AtomicU64::new(durable)),
             format: None,
+            election_pause: Arc::default(),
         })
     }
 
@@ -226,6 +230,11 @@ impl Store {
     #[must_use]
     pub fn with_format(self, format: Arc<DirFormat>) -> Self {
         Self { format: Some(format), ..self }
+    }
+
+    /// The pause that begins whenever this log has stored a vote.
+    pub(super) fn election_pause(&self) -> Arc<ElectionPause> {
+        self.election_pause.clone()
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -356,13 +365,16 @@ impl RaftLogStorage<Types> for Store {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        let begun = Instant::now();
         {
             let mut state = self.state();
             self.rotate_if_full(&state)?;
             self.journal.push(VOTE, &pack(&Some(*vote))?)?;
             state.vote = Some(*vote);
         }
-        self.synced().await
+        self.synced().await?;
+        self.election_pause.record_vote(begun.elapsed());
+        Ok(())
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {

@@ -3,7 +3,7 @@
 //! - [`raft_log`] implements [`crate::log::Log`] and changes the membership.
 //! - [`peers`] carries the RPCs between servers, at the rate that [`pacing`] sets.
 //! - [`log_store`] keeps entries and votes in a [`journal`], for as long as [`retention`] decides.
-//! - [`disk_health`] finds a disk that hangs or fills up.
+//! - [`disk_health`] finds a disk that hangs or fills up, and [`election`] waits for one that is slow.
 //! - [`state_machine`] applies the entries, and [`snapshot`] transfers the whole state.
 //! - [`turn`] lets one joining host at a time become a server.
 //! - [`recover`] turns the last surviving server into a cluster of one.
@@ -15,6 +15,7 @@
 //! ```
 
 pub mod disk_health;
+mod election;
 pub mod journal;
 pub mod log_store;
 pub(crate) mod loops;

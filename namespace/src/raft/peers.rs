@@ -30,6 +30,7 @@ use wire::net::{CallError, Delivery, Endpoint, Net};
 use wire::status::Status;
 
 use super::disk_health::DiskHealth;
+use super::election::{ElectionPause, VOTE_DEADLINE, outlast_timeout};
 use super::pacing::{BATCH_INTERVAL, Pacer, SentCommit};
 use super::quorum_contact::QuorumContact;
 use super::retention::{Transfer, Transfers};
@@ -49,6 +50,9 @@ const APPEND_DEADLINE: Duration = Duration::from_secs(5);
 const INSTALL_DEADLINE: Duration = Duration::from_secs(120);
 /// The database opens each file of a snapshot several times.
 const INSTALL_TIME_PER_FILE: Duration = Duration::from_secs(1);
+
+/// Why a server takes no part in a pre-vote during its [`ElectionPause`].
+const ELECTION_IN_PROGRESS: &str = "the last election may still complete";
 
 /// An RPC with its target.
 #[derive(Debug, Serialize, Deserialize)]
@@ -88,6 +92,7 @@ pub struct Peers {
     pub pacer: Arc<Mutex<Pacer>>,
     pub health: Arc<DiskHealth>,
     pub transfers: Transfers,
+    pub election_pause: Arc<ElectionPause>,
 }
 
 impl RaftNetworkFactory<Types> for Peers {
@@ -262,14 +267,19 @@ impl RaftNetworkV2<Types> for Peer {
         }
     }
 
-    async fn vote(&mut self, rpc: VoteRequest<Types>, option: RPCOption) -> Rpc<VoteResponse<Types>> {
-        match self.request(Call::Vote(rpc), option.soft_ttl()).await? {
+    async fn vote(&mut self, rpc: VoteRequest<Types>, _option: RPCOption) -> Rpc<VoteResponse<Types>> {
+        let peer = Peer { shared: self.shared.clone(), sent_commit: SentCommit::default(), ..*self };
+        let answer = outlast_timeout(async move { peer.request(Call::Vote(rpc), VOTE_DEADLINE).await });
+        match answer.map_err(|error| RPCError::Network(NetworkError::from_string(error)))?? {
             Answer::Vote(answer) => Ok(answer),
             _ => Err(unexpected()),
         }
     }
 
     async fn pre_vote(&mut self, rpc: VoteRequest<Types>, option: RPCOption) -> Rpc<VoteResponse<Types>> {
+        if self.shared.election_pause.is_active() {
+            return Err(RPCError::Unreachable(Unreachable::from_string(ELECTION_IN_PROGRESS)));
+        }
         match self.request(Call::PreVote(rpc), option.soft_ttl()).await? {
             Answer::Vote(answer) => Ok(answer),
             _ => Err(unexpected()),
@@ -324,6 +334,7 @@ pub struct Receiver {
     /// Before this time, the server votes only in a leadership transfer.
     votes_from: Instant,
     quorum_contact: Arc<QuorumContact>,
+    election_pause: Arc<ElectionPause>,
 }
 
 impl Receiver {
@@ -334,6 +345,7 @@ impl Receiver {
         snapshots: Arc<SnapshotRoot>,
         abstains: Duration,
         quorum_contact: Arc<QuorumContact>,
+        election_pause: Arc<ElectionPause>,
     ) -> Self {
         Self {
             raft,
@@ -342,6 +354,7 @@ impl Receiver {
             incoming: Mutex::default(),
             votes_from: Instant::now() + abstains,
             quorum_contact,
+            election_pause,
         }
     }
 
@@ -384,7 +397,14 @@ impl Receiver {
                 Err("the server has just started and does not vote yet".to_owned())
             }
             Call::Vote(rpc) => self.raft.vote(rpc).await.map(Answer::Vote).map_err(text),
-            Call::PreVote(rpc) => self.raft.pre_vote(rpc).await.map(Answer::Vote).map_err(text),
+            Call::PreVote(rpc) => {
+                let answer = self.raft.pre_vote(rpc).await.map_err(text)?;
+                // The request may have waited for the flush that begins the pause, so this check comes last.
+                if self.election_pause.is_active() {
+                    return Err(ELECTION_IN_PROGRESS.to_owned());
+                }
+                Ok(Answer::Vote(answer))
+            }
             Call::Transfer(rpc) => {
                 self.raft.handle_transfer_leader(rpc).await.map(Answer::Transfer).map_err(text)
             }

@@ -194,7 +194,14 @@ impl RaftLog {
         let config = Arc::new(raft_config(timing)?);
         let pacer = Arc::<Mutex<Pacer>>::default();
         let transfers = Transfers::default();
-        let peers = Peers { net, pacer: pacer.clone(), health: health.clone(), transfers: transfers.clone() };
+        let election_pause = store.election_pause();
+        let peers = Peers {
+            net,
+            pacer: pacer.clone(),
+            health: health.clone(),
+            transfers: transfers.clone(),
+            election_pause: election_pause.clone(),
+        };
         let replica = replica.with_activity(health.state.clone());
         let raft = openraft::Raft::new(id, config, peers, store.clone(), replica)
             .await
@@ -230,8 +237,14 @@ impl RaftLog {
             tokio::spawn(retention.run(raft.clone())),
             tokio::spawn(stop_on_notice(raft.clone(), leave.clone())),
         ];
-        let receiver =
-            Receiver::new(raft.clone(), id, snapshots, timing.election_max, quorum_contact.clone());
+        let receiver = Receiver::new(
+            raft.clone(),
+            id,
+            snapshots,
+            timing.election_max,
+            quorum_contact.clone(),
+            election_pause,
+        );
         Ok(Self {
             raft,
             id,

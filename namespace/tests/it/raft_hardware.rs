@@ -1,4 +1,4 @@
-//! A Raft cluster on a site's hardware: disks that hang, long links, and servers that need long to catch up.
+//! A Raft cluster on a site's hardware: disks that are slow or hang, long links, and servers that need long to catch up.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -44,6 +44,28 @@ async fn leader_with_a_hung_disk_is_replaced() {
     drop(flushes);
     until("the former leader follows", async || (!leads(hung)).then_some(())).await;
     servers.stop_and_compare(&BTreeSet::from(["during".to_owned(), "after".to_owned()])).await;
+}
+
+/// Each flush outlasts the election timeout. The first election needs the vote of every remaining server. In the second,
+/// two followers could elect each other while the winner still stores its vote.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn servers_with_slow_disks_elect_a_leader() {
+    let mut servers = RaftCluster::new(3, |_| {}).await;
+    let caller = servers.caller(1).await;
+    for disk in &servers.disks {
+        *disk.sync_delay.lock().unwrap() = Duration::from_millis(800);
+    }
+    let first = servers.leader().await;
+    servers.kill(first).await;
+    caller.mkdir("of-two").await.unwrap();
+    for server in (0..3).filter(|server| *server != first) {
+        servers.kill(server).await;
+    }
+    for server in 0..3 {
+        servers.start(server).await;
+    }
+    caller.mkdir("of-three").await.unwrap();
+    servers.stop_and_compare(&BTreeSet::from(["of-two".to_owned(), "of-three".to_owned()])).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -77,12 +77,14 @@ impl FaultSchedule for Links {
     }
 }
 
-/// A disk that tests can fill or stall.
+/// A disk that tests can fill, slow down or stall.
 #[derive(Default)]
 pub(crate) struct FaultyDisk {
     pub(crate) is_full: AtomicBool,
     /// Syncs block while a test holds this lock.
     pub(crate) flushing: tokio::sync::Mutex<()>,
+    /// Each sync takes this much longer.
+    pub(crate) sync_delay: Mutex<Duration>,
 }
 
 impl Disk for FaultyDisk {
@@ -95,6 +97,8 @@ impl Disk for FaultyDisk {
 
     fn sync(&self, file: &File) -> io::Result<()> {
         drop(self.flushing.blocking_lock());
+        let delay = *self.sync_delay.lock().unwrap();
+        std::thread::sleep(delay);
         RealDisk.sync(file)
     }
 }
