@@ -11,6 +11,7 @@ use std::io::{Seek, SeekFrom};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use rustix::fs::{MemfdFlags, OFlags, major, memfd_create, minor};
@@ -27,6 +28,9 @@ const CLAIM_PREFIX: &str = "Brickyard formats this device as ";
 const SAMPLES: u64 = 1024;
 /// This many MiB at each end are read in full.
 const MIB_AT_EACH_END: u64 = 16;
+/// A program that has a device open for longer uses it. udev, `blkid` and multipath only probe it.
+const LONGEST_PROBE: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const REMEDY_FOR_DATA: &str = "give an empty device, or mount a filesystem and give an empty directory in it";
 
 #[derive(Debug, Clone)]
@@ -132,14 +136,16 @@ impl Device {
         let mut options = File::options();
         options.read(true).write(for_writing).custom_flags(OFlags::EXCL.bits().cast_signed());
         // A mount, swap, RAID, LVM and multipath all hold their devices exclusively.
-        let file =
-            options.open(&self.path).context("it is mounted or in use: see `lsblk`, and give another")?;
+        let file = after_probes(|| {
+            options.open(&self.path).context("it is mounted or in use: see `lsblk`, and give another")
+        })?;
         if let Some(kind) = self.signatures("TYPE")?.split_whitespace().next() {
             bail!("it has a signature of {kind}, and only an empty device is formatted: {REMEDY_FOR_DATA}");
         }
-        if let Some(pid) = process_that_has_open(number)? {
-            bail!("process {pid} has it open: wait for that process, or give another device");
-        }
+        after_probes(|| match process_that_has_open(number)? {
+            Some(pid) => bail!("process {pid} has it open: wait for that process, or give another device"),
+            None => Ok(()),
+        })?;
         if let Some(offset) = self.first_foreign_block(&file).context("cannot read it")? {
             bail!("it has data near byte {offset}, and only an empty device is formatted: {REMEDY_FOR_DATA}");
         }
@@ -178,7 +184,18 @@ impl Device {
     }
 }
 
-/// A program such as QEMU uses a device without holding it exclusively. udev opens each changed device for a moment.
+/// Repeats a check that fails while another program has the device open, for up to [`LONGEST_PROBE`].
+fn after_probes<T>(check: impl Fn() -> Result<T>) -> Result<T> {
+    let deadline = Instant::now() + LONGEST_PROBE;
+    loop {
+        match check() {
+            Err(_) if Instant::now() < deadline => std::thread::sleep(RETRY_INTERVAL),
+            outcome => return outcome,
+        }
+    }
+}
+
+/// A program such as QEMU uses a device without holding it exclusively.
 fn process_that_has_open(device: u64) -> Result<Option<u32>> {
     let is_device = |meta: fs::Metadata| meta.file_type().is_block_device() && meta.rdev() == device;
     // Only paths below /dev are followed, because any other may lie on a mount that hangs.
@@ -188,7 +205,6 @@ fn process_that_has_open(device: u64) -> Result<Option<u32>> {
     let has_it = |pid: &u32| {
         let mut open = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
         open.any(|entry| leads_there(entry.path()))
-            && fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| !name.contains("udev"))
     };
     let pids = fs::read_dir("/proc")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     Ok(pids.filter(|pid| *pid != std::process::id()).find(has_it))

@@ -3,6 +3,7 @@
 
 use std::process::{Command, Stdio};
 
+use rustix::fs::OFlags;
 use tempfile::TempDir;
 use wire::id::BrickId;
 
@@ -115,8 +116,7 @@ fn an_empty_device_needs_the_option_no_user_and_one_name() {
     let disk = Loop::new("64M");
     assert!(disk.inspect(&[], false).unwrap_err().to_string().contains("add --format"));
 
-    let exclusive =
-        rustix::fs::open(&disk.path, rustix::fs::OFlags::EXCL | rustix::fs::OFlags::CLOEXEC, 0.into());
+    let exclusive = rustix::fs::open(&disk.path, OFlags::EXCL | OFlags::CLOEXEC, 0.into());
     disk.is_refused_and_unchanged("in use");
     drop(exclusive);
     let open = std::fs::File::open(&disk.path).unwrap();
@@ -134,6 +134,28 @@ fn an_empty_device_needs_the_option_no_user_and_one_name() {
     let device = disk.device();
     disk.sh(&write_at(5 << 20));
     assert!(device.format().unwrap_err().to_string().contains("has data"), "data after the check");
+}
+
+/// udev, `blkid`, `smartd` and `losetup` open a device for a moment. multipath's probe opens it exclusively.
+#[test]
+fn a_device_is_accepted_after_a_probe() {
+    if lacks_root() {
+        return;
+    }
+    let disk = Loop::new("64M");
+    for flags in [OFlags::empty(), OFlags::EXCL] {
+        let probe = || {
+            let open = rustix::fs::open(&disk.path, flags | OFlags::CLOEXEC, 0.into()).unwrap();
+            Command::new("sleep").arg("0.5").stdin(open).spawn().unwrap()
+        };
+        let mut before_check = probe();
+        let device = disk.device();
+        before_check.wait().unwrap();
+        let mut before_format = probe();
+        device.format().unwrap();
+        before_format.wait().unwrap();
+        disk.sh("dd if=/dev/zero of=$0 bs=1M count=64 conv=fsync");
+    }
 }
 
 #[test]
