@@ -6,6 +6,7 @@ use std::io::Write;
 use std::ops::Range;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, ensure};
@@ -435,9 +436,12 @@ fn a_limit_is_held_to_the_last_file() -> Result<()> {
     cluster.finish()
 }
 
-/// Who leads may die while a tree is made: nobody notices but by the time it takes.
+/// The death of a leader only delays the work on a tree. Each kill waits for progress: leaders that live for
+/// milliseconds serve nobody, and a call then fails after a minute.
 #[test]
 fn a_tree_is_made_while_leaders_die() -> Result<()> {
+    const KILLS: usize = 6;
+    const STEPS_BETWEEN_KILLS: usize = 100;
     let mut cluster = HostCluster::prepare_with_three_servers(Shape { bricks: 2, replicas: 2 })?;
     cluster.start_mount()?;
     cluster.allow_log("");
@@ -445,21 +449,25 @@ fn a_tree_is_made_while_leaders_die() -> Result<()> {
     std::fs::create_dir(here.join("tree"))?;
     let mine = here.join("tree");
     let mut work = Work::new(&mine, 77);
-    std::thread::scope(|scope| -> Result<()> {
-        let worker = scope.spawn(|| {
-            let begun = Instant::now();
-            while begun.elapsed() < Duration::from_secs(12) {
-                work.step()?;
-            }
-            anyhow::Ok(())
-        });
-        while !worker.is_finished() {
-            let leader = cluster.leader()?;
-            leader.kill9()?;
-            leader.start()?;
-        }
-        worker.join().map_err(|_| anyhow::anyhow!("it panicked"))?
-    })?;
+    for _ in 0..KILLS {
+        (0..STEPS_BETWEEN_KILLS).try_for_each(|_| work.step())?;
+        let leader = cluster.leader()?;
+        let has_restarted = AtomicBool::new(false);
+        std::thread::scope(|scope| -> Result<()> {
+            let worker = scope.spawn(|| {
+                while !has_restarted.load(Ordering::SeqCst) {
+                    work.step()?;
+                }
+                anyhow::Ok(())
+            });
+            // The kill meets the worker in the middle of its steps.
+            std::thread::sleep(Duration::from_millis(50));
+            let restart = leader.kill9().and_then(|()| leader.start());
+            has_restarted.store(true, Ordering::SeqCst);
+            restart?;
+            worker.join().map_err(|_| anyhow::anyhow!("the worker panicked"))?
+        })?;
+    }
     let ours = see_all(&mine, &work.known())?;
     ensure!(see_all(&there.join("tree"), &[])? == ours, "{} names", ours.len());
     cluster.check(true)?;
