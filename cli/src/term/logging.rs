@@ -8,6 +8,9 @@ use tracing_subscriber::EnvFilter;
 
 /// Keeps the options apart from a command's own in its manual page.
 const HEADING: &str = "Logging";
+/// openraft logs every step, and warns whenever a server is down. Its tasks log errors when they cross an orderly stop.
+/// A real failure reaches the caller or stops the core, so only the core's errors are logged.
+const QUIET_RAFT: &str = ",openraft=off,openraft::core::raft_core=error";
 
 /// The logging options of long-running commands, which log to standard error.
 #[derive(Debug, Clone, Args)]
@@ -34,24 +37,45 @@ pub enum LogFormat {
 /// # Errors
 /// The filter is invalid.
 pub fn start(options: &LogOptions) -> Result<()> {
-    // openraft logs every step, and warns whenever a server is down. The namespace reports that itself.
-    // `raft_inner` logs an error for each request that crosses an orderly stop. The caller gets that error too.
-    let quiet =
-        if options.log.contains("openraft") { "" } else { ",openraft=error,openraft::raft::raft_inner=off" };
-    let filter = EnvFilter::builder()
-        .parse(format!("{}{quiet}", options.log))
-        // The parser's own message is repetitive and unhelpful.
-        .map_err(|_| {
-            anyhow!(
-                "invalid log filter {:?}: give a level (error, warn, info, debug, trace) or a filter such as \
-                 warn,brickyard_namespace=debug",
-                options.log
-            )
-        })?;
-    let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
+    let lines = tracing_subscriber::fmt().with_env_filter(filter(&options.log)?).with_writer(std::io::stderr);
     match options.log_format {
         LogFormat::Text => lines.with_ansi(std::io::stderr().is_terminal()).init(),
         LogFormat::Json => lines.json().init(),
     }
     Ok(())
+}
+
+fn filter(log: &str) -> Result<EnvFilter> {
+    let quiet = if log.contains("openraft") { "" } else { QUIET_RAFT };
+    // The parser's own message is repetitive and unhelpful.
+    EnvFilter::builder().parse(format!("{log}{quiet}")).map_err(|_| {
+        anyhow!(
+            "invalid log filter {log:?}: give a level (error, warn, info, debug, trace) or a filter such as \
+             warn,brickyard_namespace=debug"
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use tracing::subscriber::with_default;
+    use tracing::{Level, enabled};
+
+    use super::*;
+
+    #[test]
+    fn raft_logs_failures_and_no_orderly_stop() -> Result<()> {
+        with_default(tracing_subscriber::fmt().with_env_filter(filter("info")?).finish(), || {
+            assert!(enabled!(target: "openraft::core::raft_core", Level::ERROR));
+            assert!(!enabled!(target: "openraft::core::raft_core", Level::WARN));
+            assert!(!enabled!(target: "openraft::core::heartbeat::worker", Level::ERROR));
+            assert!(!enabled!(target: "openraft::raft::raft_inner", Level::ERROR));
+            assert!(!enabled!(target: "openraft::raft::stream_append", Level::ERROR));
+            assert!(!enabled!(target: "openraft::storage::callback", Level::ERROR));
+        });
+        with_default(tracing_subscriber::fmt().with_env_filter(filter("openraft=info")?).finish(), || {
+            assert!(enabled!(target: "openraft::core::heartbeat::worker", Level::INFO));
+        });
+        Ok(())
+    }
 }
