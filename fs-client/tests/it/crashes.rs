@@ -13,6 +13,7 @@ use wire::version::ORDERED_DATA;
 
 use crate::bricks::Fault;
 use crate::cluster::{Cluster, pattern, until};
+use crate::holds::is_flush;
 use crate::operations::{create, name, resize};
 
 const LEN: usize = 50_000;
@@ -84,6 +85,46 @@ async fn no_size_or_mtime_is_stored_before_the_commit() {
         let stored = cluster.namespace.attr_of(ino);
         assert_eq!((stored.mtime, stored.mode, stored.ctime), (PAST, 0o640, shown.ctime), "{sharing:?}");
         client.shutdown().await.unwrap();
+    }
+}
+
+/// The flush in flight cannot carry the mtime any more, and a glimpse shows only the mtime of unflushed writes.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_mtime_that_is_set_during_a_flush_is_visible_at_once() {
+    let mtime = |time| AttrChanges { mtime: Some(SetTime::To(time)), ..AttrChanges::default() };
+    for inline_bytes in [0, 4096] {
+        for (is_applied, has_earlier_mtime) in [(false, false), (true, false), (false, true), (true, true)] {
+            let case = format!("inline {inline_bytes}, applied {is_applied}, earlier {has_earlier_mtime}");
+            let cluster = start().await;
+            let client = cluster.patient_client(inline_bytes).await;
+            let other = cluster.client().await;
+            let file = create(&client, "f").await;
+            let ino = file.ino();
+            client.write_at(&file, 0, &pattern(1, 100)).await.unwrap();
+            if has_earlier_mtime {
+                client.setattr(ino, mtime(PAST.next())).await.unwrap();
+            }
+            let held = if is_applied {
+                cluster.namespace.hold_replies(is_flush)
+            } else {
+                cluster.namespace.hold_requests(is_flush)
+            };
+            let set_during_flush = async {
+                held.until_caught().await;
+                let release = async {
+                    tokio::time::sleep(Duration::from_millis(100)).await;
+                    drop(held);
+                };
+                tokio::join!(client.setattr(ino, mtime(PAST)), release).0.unwrap();
+            };
+            tokio::join!(client.fsync(&file), set_during_flush).0.unwrap();
+            let seen = other.getattr(ino).await.unwrap();
+            assert_eq!((seen.size, seen.mtime), (100, PAST), "{case}");
+            client.fsync(&file).await.unwrap();
+            assert_eq!(cluster.namespace.attr_of(ino).ctime, seen.ctime, "{case}");
+            other.shutdown().await.unwrap();
+            client.shutdown().await.unwrap();
+        }
     }
 }
 

@@ -6,7 +6,8 @@
 //! 3. An exclusive mount sends attribute changes of a file that it is writing with the next flush
 //!    (`attributes_of_a_written_file_are_told_with_its_writes`).
 //! 4. An mtime that is set after unflushed writes goes with their flush, and the call waits for no commit
-//!    (`no_size_or_mtime_is_stored_before_the_commit`).
+//!    (`no_size_or_mtime_is_stored_before_the_commit`). It waits for a flush in flight
+//!    (`an_mtime_that_is_set_during_a_flush_is_visible_at_once`).
 
 use std::sync::Arc;
 
@@ -212,8 +213,7 @@ impl Client {
         let Ok(_order) = inode.order.try_read() else { return Ok(false) };
         let now = self.now();
         self.files.update(inode, |state| {
-            let may_wait =
-                state.is_exclusive() && state.writeback.is_unflushed() && !state.stored.flags.any();
+            let may_wait = state.may_defer();
             if may_wait {
                 state.admit(through)?;
                 let at = now.max(state.view().ctime.next());
@@ -225,7 +225,7 @@ impl Client {
 
     /// Rule 4. Returns the changes that are left. They still go to the namespace if there are none, because other
     /// clients have to see a new ctime.
-    fn defer_mtime(
+    async fn defer_mtime(
         &self,
         inode: &Arc<Inode>,
         through: Option<&File>,
@@ -237,8 +237,13 @@ impl Client {
             // A glimpse cannot show a time in the future.
             Some(SetTime::To(time)) => time <= self.now(),
         };
+        if !is_possible || !can_wait(&changes) || !inode.state().may_defer() {
+            return Ok(changes);
+        }
+        // A flush in flight may take the last unflushed write, and a glimpse would then miss the mtime.
+        let _gate = inode.between_flushes().await;
         let mtime = AttrChanges { mtime: changes.mtime, ..AttrChanges::default() };
-        let is_deferred = is_possible && can_wait(&changes) && self.defer(inode, through, &mtime)?;
+        let is_deferred = self.defer(inode, through, &mtime)?;
         Ok(if is_deferred { AttrChanges { mtime: None, ..changes } } else { changes })
     }
 
@@ -274,7 +279,7 @@ impl Client {
         if changes.size.is_none() {
             self.files.write_delegated(&inode);
         }
-        let changes = self.defer_mtime(&inode, through, changes)?;
+        let changes = self.defer_mtime(&inode, through, changes).await?;
         let follows_writes = {
             let writeback = &inode.state().writeback;
             let is_any_waiting =

@@ -122,6 +122,11 @@ impl Inode {
         Self { ino, state: Mutex::new(state), changed, order, gate, pages }
     }
 
+    /// Waits for the flush in flight. No other flush starts while the guard lives.
+    pub(crate) async fn between_flushes(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.gate.lock().await
+    }
+
     /// The state. A change of the write-back cache or the lease goes through [`Files::update`](super::Files::update).
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
         locked(&self.state)
@@ -137,6 +142,11 @@ impl State {
     /// Whether the file has data, and the namespace has stored none of it.
     pub(crate) fn seems_empty(&self) -> bool {
         self.stored.attr.size == 0 && self.writeback.end() > 0
+    }
+
+    /// Whether a flush is to come that can carry attribute changes.
+    pub(crate) fn may_defer(&self) -> bool {
+        self.is_exclusive() && self.writeback.is_unflushed() && !self.stored.flags.any()
     }
 
     /// The attributes that programs see.
