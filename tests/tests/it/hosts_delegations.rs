@@ -21,7 +21,8 @@ use rustix::process::Signal;
 #[derive(Debug, PartialEq, Eq)]
 struct Seen {
     attributes: [u64; 7],
-    times: [(i64, i64); 2],
+    mtime: (i64, i64),
+    ctime_nanos: i64,
     content: Vec<u8>,
 }
 
@@ -44,7 +45,8 @@ fn see(path: &Path) -> Result<Seen> {
             found.size(),
             found.rdev(),
         ],
-        times: [(found.mtime(), found.mtime_nsec()), (found.ctime(), found.ctime_nsec())],
+        mtime: (found.mtime(), found.mtime_nsec()),
+        ctime_nanos: found.ctime() * 1_000_000_000 + found.ctime_nsec(),
         content,
     })
 }
@@ -74,12 +76,21 @@ fn see_all(root: &Path, known: &[PathBuf]) -> Result<BTreeMap<PathBuf, Seen>> {
     Ok(all)
 }
 
-fn ensure_same(ours: &BTreeMap<PathBuf, Seen>, theirs: &BTreeMap<PathBuf, Seen>) -> Result<()> {
-    for (path, seen) in ours {
-        let other = theirs.get(path);
-        ensure!(other == Some(seen), "{}:\n{seen:?} here,\n{other:?} there", path.display());
+impl Seen {
+    /// A `stat` foresees the ctime of one flush. A file can have two flushes to come, and the second adds a nanosecond.
+    fn agrees_with_later(&self, later: &Seen) -> bool {
+        let is_equal = self.attributes == later.attributes && self.mtime == later.mtime;
+        is_equal && self.content == later.content && matches!(later.ctime_nanos - self.ctime_nanos, 0 | 1)
     }
-    ensure!(ours.len() == theirs.len(), "{} names here, {} there", ours.len(), theirs.len());
+}
+
+fn ensure_same(first: &BTreeMap<PathBuf, Seen>, later: &BTreeMap<PathBuf, Seen>) -> Result<()> {
+    for (path, seen) in first {
+        let other = later.get(path);
+        let agrees = other.is_some_and(|other| seen.agrees_with_later(other));
+        ensure!(agrees, "{}:\n{seen:?} first,\n{other:?} later", path.display());
+    }
+    ensure!(first.len() == later.len(), "{} names first, {} later", first.len(), later.len());
     Ok(())
 }
 
@@ -214,7 +225,7 @@ fn both_see_the_same(replicas: u32, seeds: Range<u64>) -> Result<()> {
             work.step()?;
         }
         let theirs = see_all(&there.join(&dir), &work.known())?;
-        ensure_same(&see_all(&mine, &[])?, &theirs).with_context(|| format!("seed {seed}, afterwards"))?;
+        ensure_same(&theirs, &see_all(&mine, &[])?).with_context(|| format!("seed {seed}, afterwards"))?;
     }
     cluster.check(true)?;
     cluster.finish()
@@ -469,7 +480,7 @@ fn a_tree_is_made_while_leaders_die() -> Result<()> {
         })?;
     }
     let ours = see_all(&mine, &work.known())?;
-    ensure!(see_all(&there.join("tree"), &[])? == ours, "{} names", ours.len());
+    ensure_same(&ours, &see_all(&there.join("tree"), &[])?)?;
     cluster.check(true)?;
     cluster.finish()
 }
