@@ -28,7 +28,7 @@ const CLAIM_PREFIX: &str = "Brickyard formats this device as ";
 const SAMPLES: u64 = 1024;
 /// This many MiB at each end are read in full.
 const MIB_AT_EACH_END: u64 = 16;
-/// A program that has a device open for longer uses it. udev, `blkid` and multipath only probe it.
+/// udev, `blkid` and multipath open a device briefly. A program that keeps it open for longer counts as its user.
 const LONGEST_PROBE: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const REMEDY_FOR_DATA: &str = "give an empty device, or mount a filesystem and give an empty directory in it";
