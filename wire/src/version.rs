@@ -10,6 +10,7 @@
 //! | 3 | 0.2.0 | changes of the map, compact tables, revocation |
 //! | 4 | 0.3.0 | the cluster version, and every [`Since<4, _>`](Since) and [`Added<4, _>`](Added) |
 //! | 5 | 0.4.0 | every [`Since<5, _>`](Since) and [`Added<5, _>`](Added) |
+//! | 6 | 0.5.0 | every [`Since<6, _>`](Since) and [`Added<6, _>`](Added) |
 //!
 //! 1. A released field or variant is never removed, moved or changed (`pinned::every_message_is_pinned`).
 //! 2. A new field is a [`Since`]. A new variant goes to the end of its enum and contains an [`Added`].
@@ -22,9 +23,9 @@ use std::ops::{Deref, DerefMut};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// The newest protocol version, which this program offers first. All changes up to the next release share it.
-pub const PROTOCOL_VERSION: u16 = 5;
+pub const PROTOCOL_VERSION: u16 = 6;
 /// The version of the last release. Its encodings are frozen.
-pub const RELEASED_VERSION: u16 = 4;
+pub const RELEASED_VERSION: u16 = 5;
 /// The oldest version that this program speaks.
 pub const OLDEST_VERSION: u16 = 3;
 /// The version of a value without a marker, and of a map that names none. The numbers of stored formats count from it, so
@@ -109,6 +110,7 @@ pub fn release_of(version: u16) -> Option<&'static str> {
         1 => Some("0.1.0"),
         3 => Some("0.2.0"),
         4 => Some("0.3.0"),
+        5 => Some("0.4.0"),
         PROTOCOL_VERSION => Some(env!("CARGO_PKG_VERSION")),
         _ => None,
     }

@@ -16,9 +16,9 @@ use crate::disk::is_on_fuse;
 use crate::{At, Error, Result, shown};
 
 /// The protocol version of this program. The crate `cli` checks that it equals the one in `wire`.
-pub const PROGRAM: u16 = 5;
+pub const PROGRAM: u16 = 6;
 /// The version of the previous release. The scheduler writes its formats at any lower cluster version too.
-pub const PREVIOUS: u16 = 4;
+pub const PREVIOUS: u16 = 5;
 /// The version of a mount, a daemon or a system image that states none. Release 0.2.0 states none.
 pub const UNSTATED: u16 = 3;
 
