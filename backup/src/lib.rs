@@ -14,6 +14,8 @@
 //!    (`a_disk_that_changes_fails_and_keeps_its_previous_copy`, `all_disks_come_from_one_snapshot`).
 //! 5. The next run compares each entry that a run could not read or see, without an event
 //!    (`an_unreadable_file_is_reported_and_tried_again`, `an_entry_is_copied_once_its_mount_has_ended`).
+//! 6. Each copy of a regular file has a checksum, and a restore gives no data that differs from it
+//!    (`a_restore_names_every_damaged_file`, `a_patched_copy_inherits_no_damage_unnoticed`).
 //!
 //! `docs/admin/backup.md` describes the format and the limits.
 

@@ -18,6 +18,9 @@ pub trait Monitor {
     /// A file that is not a disk changed during its copy, which can therefore mix old and new data.
     fn changed_during_copy(&mut self, _path: &Path) {}
 
+    /// A copy in the backup was damaged. The run makes it again from the source.
+    fn damaged(&mut self, _path: &Path) {}
+
     /// Whether an entry is a disk of a virtual machine. The disks in one directory must be copied as of one moment.
     fn is_disk(&self, _directory: &Path, _name: &OsStr) -> bool {
         false

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::{Flags, Node};
 use crate::encoding::Bytes;
 
-/// Marks a copy in the backup with the state of its source. It is not one of the file's own attributes.
+/// Holds the [`Label`](super::Label) of a copy in the backup. It is not one of the file's own attributes.
 pub(crate) const STAMP_XATTR: &str = "user.brickyard-backup.source";
 /// A mount presents quotas, locks and the trash setting under this prefix.
 const VIRTUAL_PREFIX: &[u8] = b"user.brickyard.";

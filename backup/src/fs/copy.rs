@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use rustix::fs::{self, FallocateFlags, FileType, Mode, SeekFrom};
 use rustix::io::Errno;
 
-use super::{DirectHandle, Node};
+use super::{Checksum, DirectHandle, Node};
 
 /// The most bytes between two reports of progress. A mount clones so many in constant time.
 const STEP_BYTES: u64 = 64 << 20;
@@ -20,14 +20,10 @@ const BLOCK_BYTES: u64 = 4096;
 /// Gets the number of bytes that each step has copied. An error ends the copy.
 type Progress<'a> = &'a mut dyn FnMut(u64) -> Result<()>;
 
-/// Creates an entry with the content of `source`, which is not a directory. The name must be free.
-pub(crate) fn copy_content(source: &Node, directory: &Node, name: &OsStr) -> Result<Node> {
+/// Creates the copy of a symbolic link or a special file. The name must be free.
+pub(crate) fn copy_special(source: &Node, directory: &Node, name: &OsStr) -> Result<Node> {
     let kind = source.kind();
     match kind {
-        FileType::RegularFile => {
-            let from = source.open_for_reading().context("cannot open the file")?;
-            return copy_file(&from, source.meta.len(), directory, name);
-        }
         FileType::Symlink => fs::symlinkat(source.link_target()?, &directory.fd, name),
         _ => fs::mknodat(&directory.fd, name, kind, Mode::RUSR | Mode::WUSR, source.meta.rdev()),
     }
@@ -40,22 +36,24 @@ pub(crate) fn copy_content(source: &Node, directory: &Node, name: &OsStr) -> Res
 }
 
 /// Creates a regular file with the first `size` bytes of `from`. The name must be free.
-pub(crate) fn copy_file(from: &File, size: u64, directory: &Node, name: &OsStr) -> Result<Node> {
-    create_file(directory, name, |to| fill(from, to, size, &mut |_| Ok(())))
+pub(crate) fn copy_file(from: &File, size: u64, directory: &Node, name: &OsStr) -> Result<(Node, Checksum)> {
+    create_file(directory, name, |to| Ok(Checksum::copy(from, to, size)?))
 }
 
 /// Creates a regular file, and removes it if `write` fails. The name must be free.
-pub(crate) fn create_file(
+pub(crate) fn create_file<T>(
     directory: &Node,
     name: &OsStr,
-    write: impl FnOnce(&File) -> Result<()>,
-) -> Result<Node> {
+    write: impl FnOnce(&File) -> Result<T>,
+) -> Result<(Node, T)> {
     let to = directory.create(name).context("cannot create the copy")?;
-    if let Err(error) = write(&to) {
-        directory.remove(name).with_context(|| format!("cannot remove a partial copy after: {error}"))?;
-        return Err(error.context("cannot copy the data"));
+    match write(&to) {
+        Ok(result) => Ok((Node::new(to)?, result)),
+        Err(error) => {
+            directory.remove(name).with_context(|| format!("cannot remove a partial copy after: {error}"))?;
+            Err(error.context("cannot copy the data"))
+        }
     }
-    Ok(Node::new(to)?)
 }
 
 /// Copies the first `size` bytes into an empty file, and keeps the holes. If the source shrinks meanwhile, the copy

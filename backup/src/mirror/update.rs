@@ -335,7 +335,7 @@ impl Update<'_> {
         }
         if !original.meta.is_file() {
             remove(slot.parent, slot.name)?;
-            let copy = fs::copy_content(original, slot.parent, slot.name)?;
+            let copy = fs::copy_special(original, slot.parent, slot.name)?;
             self.offer_links(original, inode, &copy)?;
             return self.set_attributes(slot.path, &copy, &attributes);
         }
@@ -346,7 +346,7 @@ impl Update<'_> {
         remove(directory, name)?;
         let from = original.open_for_reading()?;
         let size = original.meta.len();
-        let copy =
+        let (copy, ()) =
             fs::create_file(directory, name, |to| fs::fill(&from, to, size, &mut |bytes| self.count(bytes)))?;
         if has_previous {
             remove(slot.parent, slot.name)?;

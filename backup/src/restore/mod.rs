@@ -12,6 +12,7 @@ use crate::fs::{Node, split};
 use crate::repository::{Repository, State, Version, list_versions, restorable};
 use crate::settings::{NOT_RECORDED, Settings};
 use view::View;
+use writer::Counts;
 
 /// What to restore, and where.
 #[derive(Debug, Clone)]
@@ -37,6 +38,8 @@ pub struct RestoreReport {
     pub restored: u64,
     /// Entries that could not be restored, and settings that could not be applied.
     pub failed: u64,
+    /// Restored files that had no checksum in the backup.
+    pub unchecked: u64,
 }
 
 /// The versions of a backup, oldest first. It takes no lock.
@@ -83,9 +86,10 @@ pub fn restore(options: &RestoreOptions, monitor: &mut dyn Monitor) -> Result<Re
             target.display()
         );
     }
-    let (restored, failed) = writer::write(&view, &top, settings.as_ref(), &parent, name, monitor)
-        .with_context(|| format!("cannot restore to {}", target.display()))?;
-    Ok(RestoreReport { version, restored, failed })
+    let Counts { restored, failed, unchecked } =
+        writer::write(&view, &top, settings.as_ref(), &parent, name, monitor)
+            .with_context(|| format!("cannot restore to {}", target.display()))?;
+    Ok(RestoreReport { version, restored, failed, unchecked })
 }
 
 fn relative(path: &Path) -> Result<PathBuf> {

@@ -4,6 +4,7 @@
 //!
 //! 1. An attribute that the target rejects costs nothing else (`a_restore_reports_only_the_attribute_that_it_cannot_set`).
 //! 2. Everything is durable when the restore returns (`a_restore_survives_a_crash`).
+//! 3. A file that does not match its checksum is reported and left out (`a_restore_names_every_damaged_file`).
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -15,14 +16,22 @@ use rustix::fs::{self, Mode};
 
 use super::view::{Entry, View};
 use crate::Monitor;
-use crate::fs::{Flags, MAX_DEPTH, Node, Syncer, copy_content};
+use crate::fs::{Checksum, Flags, Label, MAX_DEPTH, Node, Syncer, copy_special, create_file};
 use crate::settings::Settings;
 
 const IN_USE: &str = "it exists, and a restore overwrites nothing; give a new path";
 /// The most files that stay open for their `fsync`. A mount writes their data meanwhile, and commits it together.
 const MAX_UNSYNCED: usize = 128;
 
-/// Writes `top` as `name` in `parent`. Returns the numbers of restored and of failed entries.
+/// The numbers in a [`RestoreReport`](super::RestoreReport).
+#[derive(Default)]
+pub(super) struct Counts {
+    pub restored: u64,
+    pub failed: u64,
+    pub unchecked: u64,
+}
+
+/// Writes `top` as `name` in `parent`.
 pub(super) fn write(
     view: &View<'_>,
     top: &Entry,
@@ -30,13 +39,14 @@ pub(super) fn write(
     parent: &Node,
     name: &OsStr,
     monitor: &mut dyn Monitor,
-) -> Result<(u64, u64)> {
+) -> Result<Counts> {
+    let mut counts = Counts { restored: 1, ..Counts::default() };
     let is_directory = top.node.meta.is_dir();
     let target = if is_directory {
         claim(parent, name)?
     } else {
         ensure!(parent.child(name)?.is_none(), IN_USE);
-        copy_content(&top.node, parent, name)?
+        copy_content(&top.node, parent, name, &mut counts)?
     };
     let syncer = Syncer::new(target.open_for_reading().or_else(|_| parent.open_for_reading())?)?;
     let mut writer = Writer {
@@ -48,15 +58,34 @@ pub(super) fn write(
         links: HashMap::new(),
         unsynced: syncer.needs_fsync_of_files().then(Vec::new),
         flagged: Vec::new(),
-        restored: 1,
-        failed: 0,
+        counts,
     };
     if is_directory {
         writer.fill(top, &target, Path::new(""))?;
     }
     writer.finish()?;
     syncer.sync().context("cannot write the files to disk")?;
-    Ok((writer.restored, writer.failed))
+    Ok(writer.counts)
+}
+
+/// Creates an entry with the content of `stored`, which is not a directory. The name must be free.
+fn copy_content(stored: &Node, directory: &Node, name: &OsStr, counts: &mut Counts) -> Result<Node> {
+    if !stored.meta.is_file() {
+        return copy_special(stored, directory, name);
+    }
+    let from = stored.open_for_reading().context("cannot open the file")?;
+    let expected = Label::read(stored)?.checksum;
+    let (copy, ()) = create_file(directory, name, |to| {
+        let found = Checksum::copy(&from, to, stored.meta.len())?;
+        ensure!(
+            expected.is_none_or(|expected| expected == found),
+            "{:?} is damaged; try another version with --at",
+            stored.real_path()?
+        );
+        Ok(())
+    })?;
+    counts.unchecked += u64::from(expected.is_none());
+    Ok(copy)
 }
 
 /// Creates the top directory or takes an empty one, and closes it to other users.
@@ -84,8 +113,7 @@ struct Writer<'a> {
     unsynced: Option<Vec<(PathBuf, Node)>>,
     /// The entries that get flags at the end. An immutable file could get no further link.
     flagged: Vec<(PathBuf, Flags)>,
-    restored: u64,
-    failed: u64,
+    counts: Counts,
 }
 
 impl Writer<'_> {
@@ -115,17 +143,20 @@ impl Writer<'_> {
         let meta = &entry.node.meta;
         if let Some(first) = self.links.get(&meta.ino()) {
             self.target.get(first)?.link_into(into, name).context("cannot create the hard link")?;
-            self.restored += 1;
+            self.counts.restored += 1;
             return Ok(());
         }
-        let copy =
-            if meta.is_dir() { into.ensure_directory(name)? } else { copy_content(&entry.node, into, name)? };
+        let copy = if meta.is_dir() {
+            into.ensure_directory(name)?
+        } else {
+            copy_content(&entry.node, into, name, &mut self.counts)?
+        };
         if meta.is_dir() {
             self.fill(&entry, &copy, path)?;
         } else if meta.nlink() > 1 {
             self.links.insert(meta.ino(), path.to_owned());
         }
-        self.restored += 1;
+        self.counts.restored += 1;
         let applied = self.view.attributes(&entry).and_then(|attributes| {
             self.flagged.extend((!attributes.flags.is_empty()).then(|| (path.to_owned(), attributes.flags)));
             attributes.apply(&copy)
@@ -161,7 +192,7 @@ impl Writer<'_> {
         if let Err(error) = result {
             let path: PathBuf = self.top.path.iter().chain(path).collect();
             self.monitor.failed(if path.as_os_str().is_empty() { Path::new(".") } else { &path }, &error);
-            self.failed += 1;
+            self.counts.failed += 1;
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Compares the selected part of the source with `current/`, and writes the plan. It does not change `current/`.
+//! Compares the selected part of the source with `current/`, and writes the plan. Only a [scrub](super::scrub) changes `current/`.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -32,6 +32,7 @@ pub(super) struct Outcome {
     pub bytes: u64,
     pub read_bytes: u64,
     pub failed: u64,
+    pub damaged: u64,
     /// The newest change time of an examined entry, in seconds since 1970.
     pub newest_change_s: i64,
     retry: BTreeSet<PathBuf>,
@@ -192,6 +193,10 @@ impl<'a> Comparison<'a> {
             } else {
                 self.file(path, &source, old.as_ref(), disk.filter(|_| source.meta.is_file()))?
             };
+            for path in self.current.scrub.into_iter().flat_map(|scrub| scrub.damaged.take()) {
+                self.monitor.damaged(&path);
+                self.outcome.damaged += 1;
+            }
             let Err(error) = attempt else { return Ok(()) };
             attempts += 1;
             // Another machine has deleted or replaced the entry, as an editor does when it saves a file.

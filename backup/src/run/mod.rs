@@ -6,6 +6,7 @@ mod disks;
 mod expiry;
 mod listings;
 mod moves;
+mod scrub;
 mod selection;
 mod snapshots;
 mod source;
@@ -27,6 +28,7 @@ use crate::{Journal, Monitor};
 use changes::Changes;
 use compare::{Comparison, Outcome};
 use moves::Moves;
+use scrub::Scrub;
 use selection::Selection;
 use stamp::Current;
 
@@ -40,7 +42,7 @@ pub struct BackupOptions {
     pub source: PathBuf,
     /// The backup directory. Its parent must exist.
     pub destination: PathBuf,
-    /// Scan the tree even if the journal reaches back.
+    /// Scan the tree even if the journal reaches back, and check the data of each copy that stays.
     pub full: bool,
     /// Remove the versions that were superseded longer ago than this.
     pub keep: Option<Duration>,
@@ -69,6 +71,8 @@ pub struct BackupReport {
     pub read_bytes: u64,
     /// Entries that could not be copied, or that kept moving. The next run tries them again.
     pub failed: u64,
+    /// Copies that were found damaged, and were made again from the source.
+    pub damaged: u64,
     /// Old versions removed.
     pub expired: u64,
 }
@@ -97,6 +101,7 @@ pub fn backup(
         };
     let current = root.get(CURRENT)?;
     let special_links = &SpecialLinks::open(root)?;
+    let scrub = options.full.then(Scrub::default);
     let (mut outcome, mut passes) = (Outcome::default(), 0);
     let version = loop {
         let mut next = repository.state.clone();
@@ -104,7 +109,7 @@ pub fn backup(
         repository.store_settings(version, Settings::of(&source)?.as_ref())?;
         let overflow = &repository.state.overflow;
         let newest =
-            Current { root: &current, overflow, special_links, compares_flags: options.full, changes: None };
+            Current { root: &current, overflow, special_links, scrub: scrub.as_ref(), changes: None };
         next.overflow =
             Comparison::new((&source, newest), &incoming, index, &mut outcome, monitor)?.run(&selection)?;
         next.cluster = cluster.clone().or(next.cluster);
@@ -164,7 +169,7 @@ fn finish(
         };
         expired = repository.expire(now, keep, monitor)?;
     }
-    let Outcome { examined, copied, bytes, read_bytes, failed, .. } = outcome;
+    let Outcome { examined, copied, bytes, read_bytes, failed, damaged, .. } = outcome;
     Ok(BackupReport {
         version,
         snapshot: None,
@@ -175,6 +180,7 @@ fn finish(
         bytes,
         read_bytes,
         failed,
+        damaged,
         expired,
     })
 }

@@ -18,11 +18,12 @@ use std::path::Path;
 use anyhow::{Context, Result};
 
 use super::compare::{Comparison, Outcome};
+use super::scrub::Scrub;
 use super::selection::Selection;
 use super::stamp::{self, Current};
 use super::{BackupOptions, BackupReport, ScanReason, begin, finish};
 use crate::Monitor;
-use crate::fs::Node;
+use crate::fs::{Checksum, Label, Node};
 use crate::mirror::{settings, take_between_runs};
 use crate::repository::{CURRENT, Index, Repository, Series, SpecialLinks, Version};
 use crate::volume::{self, Changes, Snapshot, Volume, random_digits, unique_name};
@@ -85,11 +86,12 @@ pub fn backup_snapshot(
     repository.store_settings(version, settings.as_ref())?;
     let (current, overflow) = (root.get(CURRENT)?, &state.overflow);
     let special_links = &SpecialLinks::open(root)?;
+    let scrub = options.full.then(Scrub::default);
     let compared = Current {
         root: &current,
         overflow,
         special_links,
-        compares_flags: options.full,
+        scrub: scrub.as_ref(),
         changes: changes.as_ref().ok(),
     };
     next.overflow =
@@ -176,6 +178,7 @@ fn select(changes: &Changes<'_>, top: &Path, index: &mut Index) -> Result<Select
 /// The copy of a changed file's previous version, and the ranges in which the file differs from it.
 pub(super) struct Delta {
     pub copy: Node,
+    pub checksum: Checksum,
     pub ranges: Vec<Range<u64>>,
 }
 
@@ -187,11 +190,16 @@ impl Delta {
         let Some(change) = changes.diff.changed.get(&inode) else { return Ok(None) };
         let previous = changes.old_root.get(&change.old_path)?;
         for path in known {
-            // The copy is older if the previous run has failed on it.
+            // The copy is older if the previous run has failed on it. One without a checksum may be damaged.
             if let Some(copy) = current.root.find(path.as_ref())?
                 && stamp::is_stamped_with(&copy, &previous)?
+                && let Some(checksum) = Label::read(&copy)?.checksum
             {
-                return Ok(Some(Delta { copy, ranges: changes.ranges(inode)?.unwrap_or_default() }));
+                return Ok(Some(Delta {
+                    copy,
+                    checksum,
+                    ranges: changes.ranges(inode)?.unwrap_or_default(),
+                }));
             }
         }
         Ok(None)

@@ -1,6 +1,6 @@
 //! Prepares the files of a new version outside `current/`.
 //!
-//! A copy is never changed once it is made, so several paths and versions can share it by hard links.
+//! Only a repair changes a copy once it is made, so several paths and versions can share it by hard links.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -14,7 +14,9 @@ use rustix::fs::{self, XattrFlags};
 use super::disks::Disk;
 use super::snapshots::Delta;
 use super::stamp::{Current, has_same_data, is_still_copy, snapshot_stamp, stamp};
-use crate::fs::{Attributes, Node, STAMP_XATTR, Syncer, copy_content, copy_file, create_file, fill, patch};
+use crate::fs::{
+    Attributes, Label, Node, STAMP_XATTR, Syncer, copy_file, copy_special, create_file, fill, patch,
+};
 use crate::repository::{FILES, LINKS, staged_place};
 
 const PROBE: &str = "probe";
@@ -74,24 +76,19 @@ impl Staging {
             }
         }
         let attributes = Attributes::of_source(source)?;
-        let ((copy, read_bytes), stamp) = match disk {
+        let (copy, read_bytes) = match disk {
             Some(Disk::Snapshot(clone)) => {
                 let size = clone.metadata()?.len();
-                ((copy_file(clone, size, &directory, name.as_ref())?, size), snapshot_stamp(&source.meta))
+                let (copy, checksum) = copy_file(clone, size, &directory, name.as_ref())?;
+                Label::write(&copy, &snapshot_stamp(&source.meta), checksum)?;
+                (copy, size)
             }
-            _ => (
-                new_copy(source, Delta::find(source, current, known)?, &directory, name.as_ref())?,
-                stamp(&source.meta),
-            ),
+            _ => new_copy(source, Delta::find(source, current, known)?, &directory, name.as_ref())?,
         };
         let now = source.fd.metadata()?;
         if let Some(Err(torn)) = disk.map(|disk| disk.ensure_unchanged(&now)) {
             directory.remove(&name)?;
             return Err(torn);
-        }
-        if source.meta.is_file() {
-            fs::setxattr(copy.handle(), STAMP_XATTR, stamp.as_bytes(), XattrFlags::empty())
-                .context("cannot stamp the copy")?;
         }
         let overflow = attributes.store(&copy).is_err().then_some(attributes);
         if self.needs_fsync && source.meta.is_file() {
@@ -172,16 +169,27 @@ impl Staging {
 
 /// Creates the copy of an entry, from its previous copy if there is a delta. Returns the bytes that came from the source.
 fn new_copy(source: &Node, delta: Option<Delta>, directory: &Node, name: &OsStr) -> Result<(Node, u64)> {
-    let Some(Delta { copy: previous, ranges }) = delta else {
-        return Ok((copy_content(source, directory, name)?, source.meta.len()));
-    };
+    let size = source.meta.len();
+    if !source.meta.is_file() {
+        return Ok((copy_special(source, directory, name)?, size));
+    }
+    let from = source.open_for_reading().context("cannot open the file")?;
     let mut read_bytes = 0;
-    let copy = create_file(directory, name, |to| {
-        fill(&previous.open_for_reading()?, to, previous.meta.len().min(source.meta.len()), &mut |_| Ok(()))?;
-        patch(&source.open_for_reading()?, to, &ranges, &mut |bytes| {
-            read_bytes += bytes;
-            Ok(())
-        })
-    })?;
+    let (copy, checksum) = match delta {
+        None => {
+            read_bytes = size;
+            copy_file(&from, size, directory, name)?
+        }
+        Some(Delta { copy: previous, checksum, ranges }) => create_file(directory, name, |to| {
+            let old = previous.open_for_reading()?;
+            fill(&old, to, previous.meta.len().min(size), &mut |_| Ok(()))?;
+            patch(&from, to, &ranges, &mut |bytes| {
+                read_bytes += bytes;
+                Ok(())
+            })?;
+            Ok(checksum.patched(&old, &directory.get(name)?.open_for_reading()?, &ranges)?)
+        })?,
+    };
+    Label::write(&copy, &stamp(&source.meta), checksum)?;
     Ok((copy, read_bytes))
 }

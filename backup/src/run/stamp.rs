@@ -5,14 +5,13 @@ use std::io::{BufRead, BufReader, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use anyhow::{Context, Result};
-use rustix::io::Errno;
+use anyhow::Result;
 
-use crate::fs::{Attributes, Flags, Node, STAMP_XATTR};
+use super::scrub::Scrub;
+use crate::fs::{Attributes, Flags, Label, Node};
 use crate::repository::{Overflow, SpecialLinks};
 use crate::volume::Changes;
 
-const MAX_STAMP_BYTES: usize = 128;
 const BUFFER_BYTES: usize = 1 << 20;
 
 /// Identifies an inode and its state. No program can set the change time, so a preserved `mtime` hides nothing.
@@ -29,19 +28,9 @@ pub(super) fn without_ctime(meta: &Metadata) -> String {
     format!("{} {} {}.{:09} ", meta.ino(), meta.len(), meta.mtime(), meta.mtime_nsec())
 }
 
-/// The stamp of a regular file in the backup. It is empty if the file has none.
-fn read(copy: &Node) -> Result<Vec<u8>> {
-    let mut found = [0; MAX_STAMP_BYTES];
-    match rustix::fs::getxattr(copy.handle(), STAMP_XATTR, &mut found[..]) {
-        Ok(length) => Ok(found[..length].to_vec()),
-        Err(Errno::NODATA | Errno::RANGE) => Ok(Vec::new()),
-        Err(error) => Err(error).context("cannot read the stamp of the copy"),
-    }
-}
-
 /// Whether an entry of the backup is a copy of a regular file in this state.
 pub(super) fn is_stamped_with(copy: &Node, source: &Node) -> Result<bool> {
-    Ok(copy.meta.is_file() && read(copy)? == stamp(&source.meta).as_bytes())
+    Ok(copy.meta.is_file() && Label::read(copy)?.stamp == stamp(&source.meta))
 }
 
 /// Whether a copy that this pass has made with `attributes` also stands for the present state of the same inode.
@@ -54,7 +43,7 @@ pub(super) fn is_still_copy(source: &Node, copy: &Node, attributes: &Attributes)
 
 /// Whether a regular file in the backup is a copy of another inode than `source`.
 pub(super) fn is_of_other_inode(source: &Node, copy: &Node) -> Result<bool> {
-    Ok(copy.meta.is_file() && !read(copy)?.starts_with(format!("{} ", source.meta.ino()).as_bytes()))
+    Ok(copy.meta.is_file() && !Label::read(copy)?.stamp.starts_with(&format!("{} ", source.meta.ino())))
 }
 
 /// The newest version.
@@ -63,8 +52,8 @@ pub(super) struct Current<'a> {
     pub root: &'a Node,
     pub overflow: &'a Overflow,
     pub special_links: &'a SpecialLinks,
-    /// Whether a matching stamp is not enough. 0.2.0 stamped its copies without keeping their flags.
-    pub compares_flags: bool,
+    /// Set if a matching stamp is not enough.
+    pub scrub: Option<&'a Scrub>,
     /// The changes since the snapshot that it was copied from, if the source is a later snapshot.
     pub changes: Option<&'a Changes<'a>>,
 }
@@ -77,9 +66,11 @@ impl Current<'_> {
             return Ok(false);
         }
         if source.meta.is_file() {
-            return Ok(is_stamped_with(copy, source)?
-                && (!self.compares_flags
-                    || Flags::of_source(source)? == self.overflow.attributes(path, copy)?.flags));
+            let is_stamped = is_stamped_with(copy, source)?;
+            let Some(scrub) = self.scrub.filter(|_| is_stamped) else { return Ok(is_stamped) };
+            // 0.2.0 stamped its copies without keeping their flags.
+            return Ok(Flags::of_source(source)? == self.overflow.attributes(path, copy)?.flags
+                && scrub.keeps(source, path, copy, self.overflow.get(path).is_some())?);
         }
         Ok(source.meta.rdev() == copy.meta.rdev()
             && self.special_links.allow(source, copy)?
@@ -93,7 +84,7 @@ impl Current<'_> {
 pub(super) fn has_same_data(source: &Node, copy: &Node, attributes: &Attributes) -> Result<bool> {
     let is_candidate = source.meta.is_file()
         && copy.meta.is_file()
-        && read(copy)?.starts_with(without_ctime(&source.meta).as_bytes())
+        && Label::read(copy)?.stamp.starts_with(&without_ctime(&source.meta))
         && Attributes::of_source(source)? == *attributes;
     if !is_candidate {
         return Ok(false);

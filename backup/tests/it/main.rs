@@ -4,6 +4,7 @@
 mod attributes;
 mod cases;
 mod concurrency;
+mod damage;
 mod disks;
 mod fixture;
 mod interruption;

@@ -35,7 +35,7 @@ pub struct BackupOptions {
     /// The backup: a new or empty directory, or an earlier backup of DIR
     #[arg(value_name = "DEST")]
     pub destination: PathBuf,
-    /// Scan the whole tree instead of reading the change journal or the diff of two snapshots
+    /// Scan the whole tree, check the data of the newest version, and repair damaged copies
     #[arg(long)]
     pub full: bool,
     /// Remove the versions that were superseded longer ago than this, such as 90d [default: keep all]
@@ -120,6 +120,7 @@ pub fn run_backup(options: &BackupOptions) -> Result<ExitCode> {
             "copied": report.copied,
             "bytes": report.bytes,
             "failed": report.failed,
+            "damaged": report.damaged,
             "expired": report.expired,
             "snapshot": report.snapshot,
             "unfinished_mirror": report.unfinished_mirror,
@@ -217,7 +218,7 @@ pub fn run_restore(options: &RestoreOptions) -> Result<ExitCode> {
     if options.json {
         println!(
             "{}",
-            json!({"version": report.version, "restored": report.restored, "failed": report.failed})
+            json!({"version": report.version, "restored": report.restored, "failed": report.failed, "unchecked": report.unchecked})
         );
     } else {
         println!(
@@ -225,6 +226,13 @@ pub fn run_restore(options: &RestoreOptions) -> Result<ExitCode> {
             show::counted(report.restored, "entry", "entries"),
             report.version
         );
+        if report.unchecked > 0 {
+            println!("{} had no checksum in the backup", show::counted(report.unchecked, "file", "files"));
+        }
+    }
+    if report.failed > 0 {
+        let failed = show::counted(report.failed, "entry", "entries");
+        errors::report(&anyhow!("{failed} could not be restored in full"));
     }
     Ok(exit_code(report.failed))
 }
@@ -270,6 +278,10 @@ impl backup::Monitor for Messages<'_> {
 
     fn changed_during_copy(&mut self, path: &Path) {
         self.say(path, "the file changed during its copy; the next backup copies it again");
+    }
+
+    fn damaged(&mut self, path: &Path) {
+        self.say(path, "its copy was damaged, and is made again; check the disk of the backup");
     }
 
     fn set_class(&mut self, directory: &backup::Node, class: &str) -> Result<()> {

@@ -86,6 +86,7 @@ fn the_commands_for_snapshots_work() -> Result<()> {
         ("moved", a_moved_directory_keeps_its_past),
         ("stored", a_stored_entry_named_snapshots_is_restored),
         ("ranges", a_backup_reads_only_the_changed_ranges_of_a_snapshot),
+        ("damage", a_patched_copy_inherits_no_damage_unnoticed),
         ("killed", a_killed_backup_leaves_no_snapshot),
         ("trash", a_command_above_a_volume_names_its_trash),
         ("mirror", a_target_shows_no_work_of_its_mirror),
@@ -429,6 +430,25 @@ fn a_backup_reads_only_the_changed_ranges_of_a_snapshot(site: &Site) -> Result<(
         tree::ensure_same(&expected, &tree::list(&site.cluster.workshop().path().join(version))?)?;
     }
     Ok(())
+}
+
+/// An incremental run reads neither copy of an unchanged range, so only a restore and `--full` find the damage.
+fn a_patched_copy_inherits_no_damage_unnoticed(site: &Site) -> Result<()> {
+    let patch =
+        |file: &str, at: &str| format!("printf x | dd of={file} bs=1 seek={at} conv=notrunc status=none");
+    site.sh("rm -rf $LOCAL/backup; cd own; seq 300000 | tee decayed overwritten >sound")?;
+    site.json(BACKUP)?;
+    site.sh(&patch("$LOCAL/backup/current/decayed", "5000"))?;
+    site.sh(&patch("$LOCAL/backup/current/overwritten", "1M"))?;
+    site.sh(&format!("for file in own/*; do {}; done", patch("$file", "1M")))?;
+    let report = site.json(BACKUP)?;
+    ensure!(report["copied"] == 3 && report["read_bytes"].as_u64() <= Some(3 * 4096), "{report}");
+    site.ensure_refused(0, "brickyard restore $LOCAL/backup $LOCAL/damaged", "current/decayed\" is damaged")?;
+    site.sh("test ! -e $LOCAL/damaged/decayed; cmp own/sound $LOCAL/damaged/sound")?;
+
+    let report = site.json(&format!("{BACKUP} --full"))?;
+    ensure!(report["damaged"] == 1 && report["copied"] == 0, "{report}");
+    site.sh("brickyard restore $LOCAL/backup $LOCAL/repaired; diff -r own $LOCAL/repaired").map(drop)
 }
 
 fn a_killed_backup_leaves_no_snapshot(site: &Site) -> Result<()> {
