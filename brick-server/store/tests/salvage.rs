@@ -627,6 +627,42 @@ fn foreign_output_is_rejected() {
     assert!(refused(CHUNK / 2).contains("was interrupted"));
 }
 
+#[test]
+fn the_output_is_private() {
+    use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+
+    let root = tempfile::tempdir().unwrap();
+    let dir = root.path().join("brick");
+    brick(&dir, false);
+    let mode = |out: &Path| out.metadata().unwrap().mode() & 0o777;
+    let open = |out: &Path| {
+        std::fs::create_dir_all(out).unwrap();
+        std::fs::set_permissions(out, std::fs::Permissions::from_mode(0o755)).unwrap();
+    };
+    let [new, empty, foreign, others] =
+        ["a/new", "empty", "foreign", "others"].map(|name| root.path().join(name));
+    run(&dir, &new);
+    assert_eq!(mode(&new), 0o700);
+    // An earlier release has left its output open.
+    for out in [&empty, &new] {
+        open(out);
+        run(&dir, out);
+        assert_eq!(mode(out), 0o700);
+    }
+
+    let refused = |out: &Path| salvage(&dir, out, CHUNK, &mut |_| {}).unwrap_err().to_string();
+    open(&foreign);
+    std::fs::write(foreign.join("file"), "").unwrap();
+    assert!(refused(&foreign).contains("is not empty"));
+    assert_eq!(mode(&foreign), 0o755);
+    if rustix::process::geteuid().is_root() {
+        open(&others);
+        chown(&others, Some(1234), None).unwrap();
+        assert!(refused(&others).contains("another user could read"));
+        assert_eq!(std::fs::read_dir(&others).unwrap().count(), 0);
+    }
+}
+
 /// Its files would come out as zeros.
 #[test]
 fn brick_of_another_format_is_rejected() {

@@ -91,6 +91,12 @@ pub enum SalvageError {
          directory, and salvage every brick into it", out = .0.display()
     )]
     ForeignOutput(PathBuf),
+    /// The output belongs to another user, or its filesystem has no private modes.
+    #[error(
+        "another user could read all salvaged files in {out}: give a directory that belongs to you, on a filesystem \
+         with private modes", out = .0.display()
+    )]
+    NotPrivate(PathBuf),
     /// An earlier run into this output was interrupted.
     #[error(
         "an earlier salvage into {out} was interrupted, so its files are unreliable; give an empty directory, and \

@@ -7,10 +7,12 @@
 //! The directory can be removed after the last brick is salvaged.
 //!
 //! 1. Salvage never overwrites files that it did not write (`foreign_output_is_rejected`).
+//! 2. Only the caller can enter the output, because a brick knows no owners and no modes (`the_output_is_private`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -112,6 +114,7 @@ impl State {
             return Err(SalvageError::OtherCluster { out: out.to_owned(), found, ours });
         }
         this.cluster = this.cluster.or(cluster);
+        make_private(out)?;
         fs::create_dir_all(&dir).map_err(at(&dir))?;
         Ok(this)
     }
@@ -170,6 +173,18 @@ impl State {
             .filter(|(source, _)| is_member(*source))
             .collect()
     }
+}
+
+fn make_private(out: &Path) -> Result<(), SalvageError> {
+    let caller = rustix::process::geteuid().as_raw();
+    if fs::metadata(out).map_err(at(out))?.uid() == caller {
+        fs::set_permissions(out, fs::Permissions::from_mode(0o700)).map_err(at(out))?;
+        // Some filesystems ignore modes.
+        if fs::metadata(out).map_err(at(out))?.mode() & 0o077 == 0 {
+            return Ok(());
+        }
+    }
+    Err(SalvageError::NotPrivate(out.to_owned()))
 }
 
 #[cfg(test)]
