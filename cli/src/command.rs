@@ -9,8 +9,8 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use wire::version::PROTOCOL_VERSION;
 
 use crate::admin::{
-    backup, bricks, check, classes, credentials, import_slurm, io_limits, masters, mirror, pools, salvage,
-    servers, services, sessions, status, stuck, token,
+    backup, bricks, check, classes, credentials, import_slurm, io_limits, issued_tokens, masters, mirror,
+    pools, salvage, servers, services, sessions, status, stuck,
 };
 use crate::connect::connection::ClusterOptions;
 use crate::connect::control_directory::advise;
@@ -92,8 +92,8 @@ enum Command {
     /// DIR gets the certificate authority, the administrator's credential (DIR/admin.cred) and the first namespace
     /// server. Start that server with `brickyard namespace --dir DIR`.
     Init(namespace::InitOptions),
-    /// Create and print a join token for a new host
-    Token(token::Options),
+    /// Create and print a join token for a new host, or list and revoke tokens
+    Token(issued_tokens::Options),
     /// List, revoke and renew the credentials of hosts and administrators
     #[command(subcommand)]
     Credential(credentials::Command),
@@ -294,7 +294,7 @@ pub fn run(args: Vec<OsString>, launch: fn(Launch, &LogOptions) -> Result<ExitCo
         Command::Leave(options) => setup::leave::run(&options),
         Command::Up(options) => start(Launch::Up(options), &cli.log),
         Command::Init(options) => start(Launch::Init(options), &quieter(cli.log)),
-        Command::Token(options) => token::run(&options),
+        Command::Token(options) => issued_tokens::run(&options),
         Command::Credential(command) => credentials::run(command),
         Command::Namespace(mut options) => match options.command.take() {
             Some(namespace::Command::Admin(command)) => servers::run(command),

@@ -14,6 +14,7 @@
 //! master/settings.accepted the last valid version of the other settings
 //! master/settings.current  a short copy of those files for the commands, valid while the files are unchanged
 //! master/require-proofs    requests need a proof of their sender: see `files::drop_box`
+//! master/separate-quotas   the directories in steps/ have their quota: see `master::quotas`
 //! master/step-down         the term that is asked to end
 //! hosts/HOST/lock          0600: the guarded lock of the host's agent
 //! hosts/HOST/usage         what its runs have used so far: see `queue::usage`

@@ -1,7 +1,4 @@
 //! The settings of the client and of the mount.
-//!
-//! Programs may name every field of [`ClientConfig`] and [`MountConfig`], so those two gain none. A new setting is a field
-//! of [`ClientSettings`] or [`MountSettings`], and gets its default in their `From`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -67,6 +64,8 @@ pub struct ClientConfig {
     /// Whether a write through a direct handle returns when it is buffered, as other writes do. Otherwise it waits until
     /// the replicas have it. Default false.
     pub buffers_direct_writes: bool,
+    /// Without a quorum of namespace servers, the client becomes read-only and returns data that may be old.
+    pub reads_stale: bool,
     /// The age at which writes are sent, committed and flushed, even without `fsync`. Default 1 s.
     pub flush_age: Duration,
     /// The same for the age of acknowledged data, and the idle time after which an open file releases its write lease.
@@ -108,6 +107,7 @@ impl ClientConfig {
             flights: 64,
             max_growth: 1,
             buffers_direct_writes: false,
+            reads_stale: false,
             flush_age: Duration::from_secs(1),
             commit_age: Duration::from_secs(5),
             closes_every: Duration::ZERO,

@@ -390,6 +390,7 @@ fn client_settings(
         class: options.class,
         streams: options.streams,
         buffers_direct_writes: options.buffer_direct,
+        reads_stale: options.stale_reads,
         host: host.to_owned(),
         mount: mountpoint.to_owned(),
         ..ClientConfig::for_mount(client, namespaces)

@@ -222,8 +222,8 @@ pub enum JoinRejection {
     /// The token never existed, or expired so long ago that the namespace has deleted it.
     #[error("the cluster does not know this join token; make one with `brickyard token`")]
     Unknown,
-    /// The token has expired.
-    #[error("the join token has expired; make a new one with `brickyard token`")]
+    /// The token has expired, or an administrator has revoked it.
+    #[error("the join token has expired or was revoked; make a new one with `brickyard token`")]
     Expired,
     /// The token has no uses left.
     #[error("the join token has been used already; make a new one with `brickyard token`")]

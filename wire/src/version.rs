@@ -103,6 +103,11 @@ pub const SNAPSHOT_SPACE: u16 = 5;
 pub const LOAD: u16 = 5;
 /// From this cluster version on, a request names the [user](crate::fair::Requester) that it serves.
 pub const USER_TURNS: u16 = 5;
+/// From this cluster version on, a [trash rule](crate::meta::TrashRule) or a volume can allow early deletion.
+pub const FREES_EARLY: u16 = 6;
+/// From this cluster version on, join tokens record their [purpose](crate::meta::TokenPurpose), and can be listed and
+/// revoked.
+pub const TOKEN_REVOCATION: u16 = 6;
 
 /// The release that speaks this version as its newest.
 pub fn release_of(version: u16) -> Option<&'static str> {

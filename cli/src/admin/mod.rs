@@ -7,6 +7,7 @@ pub(crate) mod classes;
 pub(crate) mod credentials;
 pub(crate) mod import_slurm;
 pub(crate) mod io_limits;
+pub(crate) mod issued_tokens;
 pub mod losses;
 pub(crate) mod masters;
 pub(crate) mod mirror;

@@ -11,7 +11,7 @@ use files::units;
 use wire::host_token::{HOST_ROLE, HostToken};
 use wire::id::Ino;
 use wire::join::{Secret, Token};
-use wire::meta::{ClusterReply, ClusterRequest, CredentialRequest};
+use wire::meta::{ClusterReply, ClusterRequest, CredentialRequest, TokenPurpose};
 use wire::net::pki::random_id;
 use wire::net::{Restrictions, Role};
 
@@ -122,14 +122,19 @@ pub(crate) fn create(options: &Options) -> Result<String> {
     connection::runtime()?.block_on(async {
         let admin = Admin::new(&credential, options.join.as_deref())
             .with_context(|| format!("{}", file.display()))?;
+        let mut purpose = TokenPurpose::Role;
         let (hash, role, text) = match options.role {
             Joiner::Role(role) => (token.secret.hash(), role, token.to_string()),
             Joiner::Host => {
+                let version = admin.map().await?.version();
                 ensure!(
-                    admin.map().await?.version() >= wire::version::HOST_TOKENS,
+                    version >= wire::version::HOST_TOKENS,
                     "a host token needs a finalized upgrade: see `brickyard upgrade status`"
                 );
                 let may_administer = !options.no_admin;
+                if version >= wire::version::TOKEN_REVOCATION {
+                    purpose = TokenPurpose::Host { may_administer };
+                }
                 let host = HostToken { token, servers: admin.voters().await?, may_administer };
                 (token.secret.host_hash(may_administer), HOST_ROLE, host.to_string())
             }
@@ -139,7 +144,7 @@ pub(crate) fn create(options: &Options) -> Result<String> {
             restrictions if restrictions.any() => {
                 ClusterRequest::Credentials(CredentialRequest::MakeToken { hash, ttl_s, uses, restrictions })
             }
-            _ => ClusterRequest::MakeToken { hash, role, ttl_s, uses },
+            _ => ClusterRequest::MakeToken { hash, role, ttl_s, uses, purpose: purpose.into() },
         };
         match admin.cluster(request).await? {
             ClusterReply::Done => Ok(text),

@@ -103,7 +103,7 @@ impl Reader {
                     owners.push(meta::Quota { limits: default, ..quota });
                 }
                 QuotaOf::User(_) => owners.push(quota),
-                QuotaOf::EachUser => {}
+                QuotaOf::EachUser | QuotaOf::Separate(_) => {}
             }
         }
         Ok(Inventory { directories: fullest(directories), users: fullest(owners), volumes: self.volumes()? })

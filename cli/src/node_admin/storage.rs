@@ -99,8 +99,13 @@ impl Storage for Connection {
         let (cluster, authority) = (self.credential.identity().cluster, self.credential.fingerprint());
         let token = Token { cluster, authority, secret: Secret(random_id()?) };
         let role = if role == TokenRole::Brick { Role::Brick } else { Role::Client };
-        let request =
-            ClusterRequest::MakeToken { hash: token.secret.hash(), role, ttl_s: TOKEN_LIFE_S, uses: 1 };
+        let request = ClusterRequest::MakeToken {
+            hash: token.secret.hash(),
+            role,
+            ttl_s: TOKEN_LIFE_S,
+            uses: 1,
+            purpose: Default::default(),
+        };
         self.runtime.block_on(self.admin.cluster(request)).map(|_| token.to_string())
     }
 

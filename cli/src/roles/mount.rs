@@ -48,6 +48,8 @@ pub const USAGE: &str = "usage: mount.brickyard ADDR[,ADDR...]:/[DIR] MNT [-f] [
                     and io_uring and aio see an append by another host only after a stat [default: 0]
   -o bufferdirect   let an O_DIRECT write return when the mount has buffered it, as other writes do. A crash of this
                     host can then lose it unless fsync has followed [default: nobufferdirect]
+  -o stalereads     without a quorum of namespace servers, become read-only and return data that may be old, instead
+                    of waiting. That includes a server's own host when it is partitioned [default: nostalereads]
   -o bindroot       let the kernel cache the ACL of the mount's root, which saves users a request for each absolute
                     path. The mount table then shows a bind mount. It needs root [default: nobindroot]
   -o threads=N      the most threads that read the kernel's requests, from 1 to 1024 [default: one per core]
@@ -158,6 +160,8 @@ pub struct MountArgs {
     /// See [`USAGE`].
     pub buffer_direct: bool,
     /// See [`USAGE`].
+    pub stale_reads: bool,
+    /// See [`USAGE`].
     pub bind_root: bool,
     /// See [`USAGE`].
     pub threads: Option<usize>,
@@ -247,6 +251,7 @@ impl MountArgs {
             class: SessionClass::Standard,
             streams: 0,
             buffer_direct: false,
+            stale_reads: false,
             bind_root: false,
             threads: None,
             metrics: None,
@@ -338,6 +343,8 @@ impl MountArgs {
             "nodirsync" => self.dir_sync = false,
             "bufferdirect" => self.buffer_direct = true,
             "nobufferdirect" => self.buffer_direct = false,
+            "stalereads" => self.stale_reads = true,
+            "nostalereads" => self.stale_reads = false,
             "bindroot" => self.bind_root = true,
             "nobindroot" => self.bind_root = false,
             "nosymfollow" => self.no_symlink_follow = true,

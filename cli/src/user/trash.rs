@@ -51,8 +51,7 @@ pub enum Command {
     ///
     /// A file that loses its last name, by rm or by a rename over it, moves to DIR/.trash. The rule of the nearest
     /// directory above the file applies. These files are freed at once: files younger than --min-age, empty files that
-    /// are open for writing, and files that are removed from the trash. When the cluster is nearly full, the oldest
-    /// days are freed early.
+    /// are open for writing, and files that are removed from the trash.
     Keep(KeepOptions),
     /// List removed files, newest first
     List(ListOptions),
@@ -95,6 +94,9 @@ pub struct KeepOptions {
     /// Free files at once that are younger than this [default: 1m]
     #[arg(long, value_name = "TIME", value_parser = units::parse_seconds, requires = "time")]
     min_age: Option<Duration>,
+    /// Free the oldest days before their time while the cluster is nearly full
+    #[arg(long, requires = "time")]
+    free_early: bool,
     /// List all directories of the cluster that have a rule (root only)
     #[arg(long, conflicts_with = "time")]
     all: bool,
@@ -166,12 +168,19 @@ fn keep(options: &KeepOptions) -> Result<ExitCode> {
     }
     if let Some(time) = options.time {
         let seconds = |time: Duration| u32::try_from(time.as_secs()).unwrap_or(u32::MAX);
+        if options.free_early {
+            files::version::require(&dir, wire::version::FREES_EARLY, "--free-early")?;
+        }
         let rule = match time {
+            Retention::Off | Retention::Inherit if options.free_early => {
+                bail!("--free-early needs a retention time, as in --for 30d")
+            }
             Retention::Off => TrashRule::Free,
             Retention::Inherit => TrashRule::AsAbove,
             Retention::For(time) => TrashRule::Keep {
                 for_s: seconds(time),
                 min_age_s: options.min_age.map_or(TRASH_MIN_AGE_S, seconds),
+                frees_early: options.free_early.into(),
             },
         };
         match rustix::fs::setxattr(&dir, RULE, rule.to_string().as_bytes(), XattrFlags::empty()) {
@@ -199,12 +208,13 @@ fn describe_rule(dir: &Path) -> String {
     let rule = same_filesystem(dir).find_map(|at| Some((at, rule_of(at)?)));
     let shown = dir.display();
     match rule {
-        Some((at, TrashRule::Keep { for_s, min_age_s })) => {
+        Some((at, TrashRule::Keep { for_s, min_age_s, frees_early })) => {
             format!(
-                "{shown}: removed files that lived for {} or longer are kept for {} in {}",
+                "{shown}: removed files that lived for {} or longer are kept for {} in {}{}",
                 units::duration(min_age_s.into()),
                 units::duration(for_s.into()),
-                volumes::top(dir, at).join(OsStr::from_bytes(TRASH_NAME)).display()
+                volumes::top(dir, at).join(OsStr::from_bytes(TRASH_NAME)).display(),
+                if *frees_early { ", or until the cluster is nearly full" } else { "" }
             )
         }
         Some((at, _)) => format!("{shown}: removed files are freed at once, by the rule of {}", at.display()),

@@ -95,6 +95,7 @@ pub fn as_json(volume: &VolumeInfo) -> Value {
         "ready": volume.is_ready,
         "snapshots": volume.snapshots,
         "schedule": volume.schedule.to_string(),
+        "free_early": *volume.frees_early,
         "overdue_s": volume.overdue_s,
     })
 }

@@ -26,6 +26,8 @@ pub const UNSTATED: u16 = 3;
 pub const SNAPSHOTS: u16 = 4;
 /// Format 5 of submissions, commands, the journal and the snapshot, and the settings that release 0.3.0 does not know.
 pub const SCHEDULER_5: u16 = 5;
+/// A directory can have a separate quota for each user.
+pub const SEPARATE_QUOTAS: u16 = 6;
 
 /// The virtual extended attribute in which a mount shows the cluster version.
 pub const ATTRIBUTE: &str = "user.brickyard.cluster_version";

@@ -24,19 +24,20 @@ impl Queue {
 }
 
 /// The end of a run on all its hosts: the times of the first host, the usage of all, and the outcome of the host that
-/// ended it.
+/// ended it. It is a success only if all hosts have stored its files.
 fn merge(run: &Run, last_host: &str, last: Exit) -> Exit {
     let parts = || run.ended_on.iter().map(|(host, exit)| (host.as_str(), exit)).chain([(last_host, &last)]);
     let mut exit = parts().find(|(host, _)| *host == run.host).map_or(&last, |(_, exit)| exit).clone();
     parts().filter(|(host, _)| *host != run.host).for_each(|(_, part)| exit.usage.add(&part.usage));
-    let Some((host, cause)) = run.ended_on.first().filter(|(host, _)| *host != run.host && !run.deleting)
-    else {
+    let cause = if exit.started_ms.is_some() && exit.failed == 0 && exit.exit_status == 0 {
+        // The master kills the parts of a script that has succeeded. Only their files matter.
+        parts().find(|(_, part)| part.lost || part.failed == failed::OUTPUT)
+    } else {
+        run.ended_on.first().map(|(host, part)| (host.as_str(), part))
+    };
+    let Some((host, cause)) = cause.filter(|(host, _)| *host != run.host && !run.deleting) else {
         return exit;
     };
-    // A script that exited by itself has its own result, whatever became of the other hosts meanwhile.
-    if exit.started_ms.is_some() && exit.failed == 0 && exit.exit_status == 0 {
-        return exit;
-    }
     Exit {
         failed: if cause.failed == 0 { failed::SIGNALLED } else { cause.failed },
         exit_status: cause.exit_status,

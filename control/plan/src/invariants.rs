@@ -229,7 +229,11 @@ fn the_first_host_on_which_a_run_ends_ends_it_on_all() {
     let killed = exited(137, failed::SIGNALLED);
     for (reports, end) in [
         ([("a", exited(3, 0)), ("b", killed.clone())], (Verdict::Done, 0)),
-        ([("a", exited(0, 0)), ("b", Exit::lost(None, 0, String::new()))], (Verdict::Done, 0)),
+        ([("a", exited(0, 0)), ("b", killed.clone())], (Verdict::Done, 0)),
+        (
+            [("a", exited(0, 0)), ("b", Exit::lost(None, 0, String::new()))],
+            (Verdict::Lost, failed::NO_STATUS),
+        ),
         ([("b", exited(137, failed::LIMIT)), ("a", killed.clone())], (Verdict::Done, failed::LIMIT)),
         ([("b", Exit::lost(None, 0, String::new())), ("a", killed)], (Verdict::Lost, failed::NO_STATUS)),
     ] {
@@ -242,6 +246,17 @@ fn the_first_host_on_which_a_run_ends_ends_it_on_all() {
         bench.apply(bench.queue.report_ended(key, second, late).unwrap());
         assert_eq!(last_end(&bench), end);
     }
+}
+
+#[test]
+fn a_run_whose_files_are_not_stored_on_a_further_host_is_no_success() {
+    let mut bench = Bench::with_hosts(&[], &[("a", 1), ("b", 1)]);
+    bench.ask(0, "-pe=mpi:2");
+    let key = bench.dispatch()[0];
+    bench.apply(bench.queue.report_ended(key, "a", exited(0, 0)).unwrap());
+    let unstored = Exit { reason: "not stored".into(), ..exited(255, failed::OUTPUT) };
+    bench.apply(bench.queue.report_ended(key, "b", unstored).unwrap());
+    assert_eq!(bench.queue.jobs[&key.job].errors[&key.task], "on b: not stored");
 }
 
 #[test]

@@ -26,6 +26,7 @@ mod outcomes;
 mod owners;
 mod process;
 mod provider;
+mod quotas;
 mod rebuild;
 pub mod repair;
 mod reports;
@@ -196,6 +197,7 @@ impl Master {
             config,
         };
         master.shut_out_older_masters()?;
+        master.separate_quotas();
         master.read_settings()?;
         let with_mailbox = master.clean_up_after_crash()?;
         master.meet_hosts()?;
@@ -305,6 +307,7 @@ impl Master {
         }
         self.cluster_version = current;
         self.shut_out_older_masters()?;
+        self.separate_quotas();
         self.exclude_old_agents();
         // Requests and settings may have waited for this version.
         self.claims.begin_listing()?;

@@ -13,6 +13,7 @@
 //! 6. The shepherd enforces the job's limits ([`rules`], [`cgroup`]), so they hold while agent and master are down.
 //! 7. SIGTERM to the shepherd means that the host shuts down. The run then never gets a normal end
 //!    (`sigterm_to_a_shepherd_is_no_normal_end`).
+//! 8. A run is a success only when its files are stored ([`write_back`]).
 //!
 //! The integration tests (`tests/it`) check these rules while they kill agent, master and shepherds.
 
@@ -36,6 +37,7 @@ mod rlimits;
 mod rules;
 mod run;
 pub(crate) mod scratch;
+mod scratch_space;
 mod script;
 pub(crate) mod server;
 mod shell;
@@ -44,6 +46,7 @@ mod ssh_rule;
 mod stage;
 pub(crate) mod starter;
 mod steps;
+mod write_back;
 
 use std::ffi::OsString;
 use std::fs::{File, OpenOptions, TryLockError};

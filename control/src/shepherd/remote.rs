@@ -20,6 +20,7 @@ use queue::streams;
 
 use super::dir_watch::DirWatch;
 use super::environment::{self, JobPaths};
+use super::write_back::WriteBack;
 use crate::spool::Work;
 
 /// How long a job waits for its stream. `qrsh` makes that once it knows the job's number.
@@ -60,7 +61,15 @@ pub(super) fn serve(work: &Work, places: &JobPaths, (stream, sender): (Stream, S
         return Ok(if status < 0 { die_of(status.saturating_neg()) } else { status });
     }
     let command = command(work, places, &relay.start);
-    relay.run_command(command)
+    relay.run_command(command, || store(work))
+}
+
+/// The client of an interactive job reports a success before the job ends, so the files are written back before that.
+fn store(work: &Work) -> Result<(), String> {
+    if work.spec.stream.is_none() {
+        return Ok(());
+    }
+    WriteBack::prepare(work).map_err(|error| error.to_string())?.finish(|| true)
 }
 
 /// Ends this process by the signal that has killed the client's command, so that the accounting shows a signal.
@@ -82,14 +91,14 @@ fn serve_task(work: &Work, places: &JobPaths, (stream, sender): (Stream, Sender)
     let mut relay = Relay::open(stream, sender)?;
     if relay.start.step.is_none() {
         let command = command(work, places, &relay.start);
-        return relay.run_command(command).map(drop);
+        return relay.run_command(command, || store(work)).map(drop);
     }
     // These describe the client's host.
     relay.start.environment.retain(|name, _| name != CGROUPS_VARIABLE && name != host::HOST_SHARE);
     // A variable that the client has removed stays away.
     relay.start.environment = environment::build(work, places, std::mem::take(&mut relay.start.environment));
     host::bind(&mut relay.start);
-    relay.run_tasks()
+    relay.run_tasks(|| store(work))
 }
 
 fn command(work: &Work, places: &JobPaths, start: &Start) -> Command {

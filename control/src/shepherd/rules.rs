@@ -12,6 +12,7 @@
 //! | preemption with `-ckpt` or `-notify` | as for an eviction | the longer of that time and the QOS's `grace` | 24 or 25 |
 //! | preemption without | `TERM` | the QOS's `grace` | 25 |
 //! | the host is out of memory | | at once | 100 |
+//! | its `TMPDIR` fills the namespace's disk | | at once | 100 |
 //! | shutdown | as for an eviction, and then `TERM` | the shutdown's grace period | 24 with `-ckpt`, 25 if rerunnable, or 100 |
 //!
 //! A Slurm job gets `CONT` and `TERM` in place of `USR2`, and is killed 30 s later (`a_slurm_job_gets_term_and_time`).
@@ -84,6 +85,7 @@ pub(super) struct Cause {
 pub(super) enum Interruption {
     Shutdown,
     HostOutOfMemory,
+    ScratchSpace,
     /// The kernel has killed a process at the job's memory limit, and the job has gone on.
     MemoryLimit,
     Preempted,
@@ -98,6 +100,9 @@ impl Interruption {
         match self {
             Interruption::Shutdown => Exit::SHUT_DOWN,
             Interruption::HostOutOfMemory => "its host ran out of memory; the job was within its own limit",
+            Interruption::ScratchSpace => {
+                "its TMPDIR filled the disk that also holds the cluster's namespace"
+            }
             Interruption::MemoryLimit => "the job reached its memory limit",
             Interruption::Preempted => "it was preempted",
             Interruption::Cancelled => "it was cancelled",
@@ -211,6 +216,11 @@ impl<'a> Rules<'a> {
             self.hard_time = (limit_s > 0 && work.is_first_host()).then(|| Duration::from_secs(limit_s));
             self.alarms[1] = slurm_alarm(work, limit_s);
         }
+    }
+
+    /// Kills the job, because its `TMPDIR` takes the space of a namespace server.
+    pub fn end_for_scratch_space(&mut self, now: Duration) {
+        self.interrupt(now, failed::SIGNALLED, Interruption::ScratchSpace);
     }
 
     /// The next time at which something is due.

@@ -14,6 +14,7 @@ use files::{At, Result};
 use ha::descendants;
 use ha::held::HeldLock;
 use ha::process_tree::signal_all;
+use ha::stream::relay::NOT_STORED;
 use nix::sys::signalfd::SignalFd;
 use plan::Exit;
 use plan::record::failed;
@@ -27,8 +28,10 @@ use super::memory::{MemorySampler, Words};
 use super::processes::{kill_leftovers, reap, signal_descendants, signal_members, usage};
 use super::rules::{Act, Cause, Interruption, Rules, Seen};
 use super::scratch::Remover;
+use super::scratch_space::ScratchSpace;
 use super::stage::Role;
 use super::starter::Refusal;
+use super::write_back::WriteBack;
 use super::{fs_usage, own, remote, scratch, script_path, steps, unbegun, unbegun_at_shutdown};
 use crate::spool::{self, Kill, Orders, SHUTDOWN_GRACE, Work};
 
@@ -103,7 +106,7 @@ impl<'a> Run<'a> {
             return Exit { unbegun: false, ..unbegun(failed::BEFORE_JOB, error.to_string()) };
         }
         let mut exit = scratch::make(self.work, remover)
-            .and_then(|()| self.execute(script, remover))
+            .and_then(|()| self.execute_and_store(script, remover))
             .unwrap_or_else(|error| outcome(failed::BEFORE_JOB, 1, error.to_string()));
         kill_leftovers();
         if let Err(error) = remover.remove(self.work) {
@@ -119,6 +122,21 @@ impl<'a> Run<'a> {
             }
             _ => Exit { started_ms, ended_ms, ..exit },
         }
+    }
+
+    /// On a further host every end may be that of a job which has succeeded.
+    fn execute_and_store(&mut self, script: &[u8], remover: &mut Remover) -> Result<Exit> {
+        let write_back = WriteBack::prepare(self.work).at("find the mount of", Path::new(&self.work.root))?;
+        let exit = self.execute(script, remover)?;
+        kill_leftovers();
+        let is_success = exit.exit_status == 0 && matches!(exit.failed, 0 | failed::EPILOG);
+        if exit.unbegun || (self.work.is_first_host() && !is_success) {
+            return Ok(exit);
+        }
+        Ok(match write_back.finish(|| self.orders().kill.is_none() && self.shutdown.is_none()) {
+            Ok(()) => exit,
+            Err(reason) => Exit { usage: exit.usage, ..outcome(failed::OUTPUT, NOT_STORED, reason) },
+        })
     }
 
     fn execute(&mut self, script: &[u8], remover: &mut Remover) -> Result<Exit> {
@@ -287,6 +305,7 @@ impl<'a> Run<'a> {
         sampler: &mut MemorySampler,
         cgroups: &mut Cgroups,
     ) -> Exit {
+        let mut scratch_space = ScratchSpace::new(self.dir, self.work);
         let (begun, mut checkpointer, mut end, mut is_killed) = (files::clock::uptime(), None, None, false);
         loop {
             // Before, the processes are ours and not the job's.
@@ -321,6 +340,9 @@ impl<'a> Run<'a> {
                 let shutdown = shutdown.filter(|_| self.is_signalled);
                 rules.step(&Seen { shutdown, counters, ..Seen::default() });
                 return conclude(rules, status, code);
+            }
+            if scratch_space.must_end(seen.elapsed) {
+                rules.end_for_scratch_space(seen.elapsed);
             }
             let acts = rules.step(&seen);
             acts.iter().for_each(|act| self.carry_out(*act, job, &mut checkpointer));
@@ -419,7 +441,11 @@ fn conclude(rules: &Rules<'_>, status: i32, code: u32) -> Exit {
         // It has had time to exit by itself.
         (_, Some(Interruption::TimeLimit)) => status,
         // After the kernel's kill of one process, the script may have gone on to an end of its own.
-        (failed::LIMIT, _) | (_, Some(Interruption::HostOutOfMemory)) if code == 0 => KILLED,
+        (failed::LIMIT, _) | (_, Some(Interruption::HostOutOfMemory | Interruption::ScratchSpace))
+            if code == 0 =>
+        {
+            KILLED
+        }
         // A job that has saved its state and left has not succeeded.
         (failed::SIGNALLED, _) if status == 0 => TERMINATED,
         _ => status,

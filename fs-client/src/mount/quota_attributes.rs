@@ -7,6 +7,7 @@
 //! | `user.brickyard.quota.user` | anything | the calling user's usage and limits |
 //! | `user.brickyard.quota.user.UID` | anything | the same for another user; root reads and sets it |
 //! | `user.brickyard.quota.user.each` | anything | the default for users without limits of their own; root sets it |
+//! | `user.brickyard.quota.separate.N` | a directory | puts it into the [`SeparateQuota`] N, with these limits for each user; root sets it |
 //! | `user.brickyard.quota.list`, `.list.N` | anything | for root: all quotas, one a line, from the Nth on |
 //!
 //! Limits are set in the format in which they are read, or as `bytes=N files=N`. An omitted resource is unlimited, and
@@ -14,8 +15,9 @@
 
 use bytes::Bytes;
 use wire::id::Ino;
-use wire::meta::{Limits, Quota, QuotaOf};
+use wire::meta::{Limits, Quota, QuotaOf, SeparateQuota};
 use wire::status::FsError;
+use wire::version::Added;
 
 use super::json::{Object, fitting};
 use crate::client::Client;
@@ -24,6 +26,7 @@ use crate::error::Error;
 const USAGE: &[u8] = b"user.brickyard.usage";
 const QUOTA: &[u8] = b"user.brickyard.quota";
 const USER: &[u8] = b"user.brickyard.quota.user";
+const SEPARATE: &[u8] = b"user.brickyard.quota.separate.";
 const LIST: &[u8] = b"user.brickyard.quota.list";
 
 /// Whether an attribute is one of this module's.
@@ -37,6 +40,7 @@ enum QuotaAttribute {
     Usage,
     Limits,
     User(QuotaOf),
+    Separate(u8),
     List(usize),
 }
 
@@ -51,6 +55,9 @@ fn asked(attribute: &[u8], uid: u32) -> Option<QuotaAttribute> {
             b".each" => Some(QuotaAttribute::User(QuotaOf::EachUser)),
             _ => Some(QuotaAttribute::User(QuotaOf::User(number(rest.strip_prefix(b".")?)?))),
         };
+    }
+    if let Some(rest) = attribute.strip_prefix(SEPARATE) {
+        return number(rest)?.try_into().ok().map(QuotaAttribute::Separate);
     }
     if let Some(rest) = attribute.strip_prefix(LIST) {
         return Some(QuotaAttribute::List(if rest.is_empty() {
@@ -78,6 +85,7 @@ pub(super) async fn get(client: &Client, ino: Ino, attribute: &[u8], uid: u32) -
         }
         QuotaAttribute::List(after) if uid == 0 => lines(&client.quotas().await?, after),
         QuotaAttribute::User(_) | QuotaAttribute::List(_) => return Err(FsError::NotPermitted.into()),
+        QuotaAttribute::Separate(_) => return Err(FsError::NoAttribute.into()),
     };
     Ok(text.into())
 }
@@ -101,6 +109,7 @@ pub(super) async fn set(
     let of = match asked(attribute, uid).ok_or(FsError::NotPermitted)? {
         QuotaAttribute::Limits => QuotaOf::Dir(ino),
         QuotaAttribute::User(of) => of,
+        QuotaAttribute::Separate(number) => QuotaOf::Separate(Added(SeparateQuota { dir: ino, number })),
         QuotaAttribute::Usage | QuotaAttribute::List(_) => return Err(FsError::NotPermitted.into()),
     };
     if uid != 0 {
@@ -164,6 +173,7 @@ fn lines(quotas: &[Quota], after: usize) -> String {
             QuotaOf::Dir(ino) => Object::default().with("directory", ino.0),
             QuotaOf::User(uid) => Object::default().with("uid", uid),
             QuotaOf::EachUser => Object::default().with("each_user", true),
+            QuotaOf::Separate(quota) => Object::default().with("separate", quota.0.number),
         };
         if let Some(path) = &quota.path {
             owner = owner.with_name("path", if path.is_empty() { b"/" } else { path });

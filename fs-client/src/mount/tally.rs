@@ -45,6 +45,8 @@ pub(super) enum Kind {
 pub(super) struct Counted {
     pub(super) total: IoCounts,
     pub(super) inodes: Vec<(Ino, IoCounts)>,
+    /// The files and directories that the thread has changed, if it belongs to a job.
+    pub(super) changed: Vec<Ino>,
 }
 
 impl Counted {
@@ -96,6 +98,8 @@ pub(super) struct Meter {
     pub(super) tally: Arc<Tally>,
     pub(super) kind: Kind,
     pub(super) ino: Ino,
+    /// The file or directory that the request changes.
+    pub(super) changed: Option<Ino>,
     pub(super) started: Instant,
 }
 
@@ -118,7 +122,12 @@ impl Meter {
             Kind::Create => IoCounts { metadata_ops: 1, creates: outcome.is_some().into(), ..time },
             Kind::Incidental => time,
         };
-        locked(&self.tally.counted).add(self.ino, counts);
+        let mut counted = locked(&self.tally.counted);
+        counted.add(self.ino, counts);
+        let changed = self.changed.filter(|_| outcome.is_some() && self.tally.job().is_some());
+        if changed != counted.changed.last().copied() {
+            counted.changed.extend(changed);
+        }
     }
 }
 
@@ -144,7 +153,8 @@ mod tests {
         let tally = Arc::new(Tally::new(Consumer::default()));
         for kind in [Kind::Create, Kind::Write { syncs: false }, Kind::Read { is_small: true }] {
             for outcome in [None, Some(10)] {
-                Meter { tally: tally.clone(), kind, ino: Ino(7), started: Instant::now() }.finish(outcome);
+                Meter { tally: tally.clone(), kind, ino: Ino(7), changed: None, started: Instant::now() }
+                    .finish(outcome);
             }
         }
         let total = tally.take().total;

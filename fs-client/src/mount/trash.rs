@@ -2,7 +2,7 @@
 //!
 //! | attribute of a directory | |
 //! |---|---|
-//! | `user.brickyard.trash` | the rule for files that lose their last link in or below it: `30d`, `30d min-age 5m`, `off`. Without one it inherits the parent's. Root sets it. |
+//! | `user.brickyard.trash` | the rule for files that lose their last link in or below it: `30d`, `30d min-age 5m`, `30d free-early`, `off`. Without one it inherits the parent's. Root sets it. |
 //! | `user.brickyard.trash.all` | for root: all directories that have a rule, one JSON object a line |
 
 use bytes::Bytes;
@@ -97,7 +97,10 @@ mod tests {
     #[test]
     fn values_are_rules() {
         assert_eq!((rule(b"off"), rule(b"0\n")), (Some(TrashRule::Free), Some(TrashRule::Free)));
-        assert_eq!(rule(b"30d\0"), Some(TrashRule::Keep { for_s: 30 * 86_400, min_age_s: 60 }));
+        assert_eq!(
+            rule(b"30d\0"),
+            Some(TrashRule::Keep { for_s: 30 * 86_400, min_age_s: 60, frees_early: false.into() })
+        );
         assert_eq!((rule(b"\xff"), rule(b"soon")), (None, None));
     }
 }

@@ -4,6 +4,7 @@
 
 // The mock cluster and the helpers.
 mod bricks;
+mod closed_files;
 mod cluster;
 mod coded_pool;
 mod holds;
@@ -18,7 +19,6 @@ mod operations;
 mod store;
 
 // The tests.
-mod api_0_3_0;
 mod appends;
 mod clones;
 mod coded;

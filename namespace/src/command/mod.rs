@@ -275,6 +275,8 @@ pub enum Op {
     GrowPool(Added<5, bricks::PoolSize>),
     /// Stores the position of the garbage collection.
     SaveGarbageCursor(Added<5, crate::store::records::GarbageCursor>),
+    /// Makes a join token expire, with the tokens for the roles of its hosts.
+    RevokeToken(Added<6, TokenHash>),
 }
 
 fn serialize_version<S: serde::Serializer>(version: &Added<4, u16>, to: S) -> Result<S::Ok, S::Error> {
@@ -379,4 +381,6 @@ pub struct NewToken {
     pub ttl_s: u32,
     /// How often it may be redeemed.
     pub uses: u32,
+    /// What it admits.
+    pub purpose: wire::version::Since<6, wire::meta::TokenPurpose>,
 }

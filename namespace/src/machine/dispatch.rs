@@ -70,6 +70,7 @@ pub(super) fn run(txn: &mut Txn<'_>, caller: Option<Caller>, op: &Op) -> TxnResu
         Op::RedeemToken { hash, role, node, now } => {
             tokens::redeem(txn, *hash, *role, *node, *now).map(Outcome::Joined)
         }
+        Op::RevokeToken(hash) => tokens::revoke(txn, hash.0).map(|()| Outcome::Done),
         Op::ForgetTokens { now } => tokens::sweep(txn, *now).map(|()| Outcome::Done),
         Op::Collect(chunks) => garbage::collect(txn, chunks).map(Outcome::Collected),
         Op::AddBrick(brick) => desired_state::add(txn, brick).map(Outcome::Added),

@@ -107,9 +107,11 @@ fn measure(dir: &Path) -> io::Result<ServerDisk> {
         // A compaction may have removed the file.
         state_bytes += entry?.metadata().map_or(0, |file| file.len());
     }
+    // Root can use the blocks that ext4 keeps from users and their jobs.
+    let free_blocks = if rustix::process::geteuid().is_root() { space.f_bfree } else { space.f_bavail };
     Ok(ServerDisk {
         total_bytes: space.f_blocks.saturating_mul(space.f_frsize),
-        free_bytes: space.f_bavail.saturating_mul(space.f_frsize),
+        free_bytes: free_blocks.saturating_mul(space.f_frsize),
         state_bytes,
         hung_ms: 0,
     })

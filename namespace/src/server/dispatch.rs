@@ -200,8 +200,10 @@ impl Namespace {
             C::Status => self.status(),
             C::LockWaiters => self.coherence.lock_waiters().await,
             C::AddBricks(bricks) => self.bricks.add_bricks(bricks).await,
-            C::MakeToken { hash, role, ttl_s, uses } => {
-                self.auth.create_token(NewToken { hash, role, ttl_s, uses }, Restrictions::default()).await
+            C::MakeToken { hash, role, ttl_s, uses, purpose } => {
+                self.auth
+                    .create_token(NewToken { hash, role, ttl_s, uses, purpose }, Restrictions::default())
+                    .await
             }
             C::Credentials(request) => self.auth.credentials(peer, request).await,
             C::ReadJournal(after) => self.tree.read_journal(after).await,

@@ -5,6 +5,7 @@
 //! | 1 | 0.1.0 | the first format |
 //! | 2 | 0.3.0 | the log and the database may contain protocol version 4 |
 //! | 3 | 0.4.0 | they may contain protocol version 5 |
+//! | 4 | 0.5.0 | they may contain protocol version 6 |
 //!
 //! 1. A directory of another cluster or of a newer format is rejected and left unchanged
 //!    (`foreign_directories_are_rejected_unchanged`).

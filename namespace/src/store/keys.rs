@@ -166,14 +166,14 @@ pub fn user_usage(uid: u32) -> Vec<u8> {
     numbered_usage(uid.into())
 }
 
-/// `Z number`: [`user_usage`] or [`default_quota`].
+/// `Z number`: the record of an [`Account`](crate::store::usage::Account), or [`default_quota`].
 pub fn numbered_usage(number: u64) -> Vec<u8> {
     numbered(b'Z', number, &[])
 }
 
-/// `Z` with a number that is not a uid: the default quota, for users without their own.
-pub fn default_quota() -> Vec<u8> {
-    numbered_usage(u64::MAX)
+/// `Z` with a number that no account has: the limits for users without their own, in the quota of this number.
+pub fn default_quota(quota: u8) -> Vec<u8> {
+    numbered_usage(u64::MAX - u64::from(quota))
 }
 
 /// `X ino name`. With an empty name, it is the prefix of all extended attributes of the inode.
@@ -543,7 +543,7 @@ mod tests {
         assert_eq!(text(pending_truncation(Ino(0x41))), r"T\x00\x00\x00\x00\x00\x00\x00A");
         assert_eq!(text(tree_usage(Ino(0x41))), r"G\x00\x00\x00\x00\x00\x00\x00A");
         assert_eq!(text(user_usage(0x41)), r"Z\x00\x00\x00\x00\x00\x00\x00A");
-        assert_eq!(text(default_quota()), format!("Z{}", r"\xff".repeat(8)));
+        assert_eq!(text(default_quota(0)), format!("Z{}", r"\xff".repeat(8)));
         let place = BackLink { parent: Ino(0x42), cookie: DirCookie(0x43) };
         assert_eq!(
             text(other_back_link(Ino(0x41), place)),

@@ -9,6 +9,7 @@
 //! | 5 | 0.2.0 | adds compact tables and revoked credentials |
 //! | 6 | 0.3.0 | protocol version 4: adds the cluster version and pools |
 //! | 7 | 0.4.0 | protocol version 5 |
+//! | 8 | 0.5.0 | protocol version 6 |
 //!
 //! Older formats are still read, and the next change of the map writes 5 or later (`old_maps_are_read`). Format 6 begins
 //! with the finalization.

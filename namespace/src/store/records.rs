@@ -5,6 +5,7 @@
 //! | 1 | 0.1.0 | the first format |
 //! | 2 | 0.3.0 | protocol version 4 |
 //! | 3 | 0.4.0 | protocol version 5 |
+//! | 4 | 0.5.0 | protocol version 6 |
 //!
 //! 1. The bytes of a format never change (`records_are_golden`). A record has the lowest format that holds it, so each
 //!    later protocol version has a format ([`wire::codec`]).
@@ -21,13 +22,16 @@ use wire::handshake::Role;
 use wire::id::{BootId, BrickId, DirCookie, Ino, NodeId, SessionId, SnapshotId};
 use wire::layout::FileLayout;
 use wire::map::Epochs;
-use wire::meta::{Attr, Class, FileKind, Limits, Name, Reservation, Timestamp, TrashRule, Usage};
+use wire::meta::{
+    Attr, Class, FileKind, Limits, Name, Reservation, Timestamp, TokenPurpose, TrashRule, Usage,
+};
 use wire::ranges::Ranges;
 use wire::status::FsError;
 use wire::version::{FORMAT_BASE, Since};
 
 use crate::error::Error;
 use crate::store::Read;
+use crate::store::usage::Account;
 
 /// The format of a record of [`FORMAT_BASE`].
 pub const FORMAT: u8 = 1;
@@ -95,6 +99,8 @@ pub struct Inode {
     pub epochs: Since<5, Epochs>,
     /// The bytes of its sealed layers that the file's top has replaced.
     pub overwrites: Since<5, Overwrites>,
+    /// The number of the [separate quota](wire::meta::SeparateQuota) that counts it, or 0 for its owner's own.
+    pub quota: Since<6, u8>,
 }
 
 /// Bytes of lower layers that no reader sees through a certain layer. There may be others.
@@ -137,6 +143,11 @@ impl Inode {
     /// The bytes that count against quotas. Data usually lies in the reserved ranges, so the two are not added.
     pub fn charged_bytes(&self) -> u64 {
         self.allocated_bytes.max(self.reserved.bytes())
+    }
+
+    /// The total of its owner that counts it.
+    pub fn account(&self) -> Account {
+        Account { quota: *self.quota, uid: self.uid }
     }
 
     /// Whether it is a regular file that has its bytes on the bricks, and is not empty.
@@ -348,6 +359,8 @@ pub struct TokenRecord {
     pub uses_left: u32,
     /// The nodes that have used it.
     pub redeemed: Vec<NodeId>,
+    /// What it admits.
+    pub purpose: Since<6, TokenPurpose>,
 }
 
 /// The next ids, and the object counts.
@@ -479,6 +492,7 @@ pub(crate) mod tests {
                 known_holes: Default::default(),
                 epochs: Default::default(),
                 overwrites: Default::default(),
+                quota: Default::default(),
                 parent: Ino(1),
                 next_cookie: DirCookie(16),
                 target: Bytes::from_static(b"ab"),
@@ -519,7 +533,7 @@ pub(crate) mod tests {
             LegacyTruncation { size: 9, by: SessionId(6), at: time(1), completed: Some(time(2)) },
             "0109060205010405",
         );
-        let rule = TrashRule::Keep { for_s: 300, min_age_s: 60 };
+        let rule = TrashRule::Keep { for_s: 300, min_age_s: 60, frees_early: false.into() };
         golden(
             Trashes::from([(Ino(300), Trash { rule, for_s: 300, home: Ino(9) })]),
             "0101ac0202ac023cac0209",
@@ -547,7 +561,13 @@ pub(crate) mod tests {
         );
         let redeemed = vec![NodeId([7; 16])];
         golden(
-            TokenRecord { role: Role::Client, expires: time(1), uses_left: 2, redeemed },
+            TokenRecord {
+                role: Role::Client,
+                expires: time(1),
+                uses_left: 2,
+                redeemed,
+                purpose: Default::default(),
+            },
             "01030205020107070707070707070707070707070707",
         );
         golden(

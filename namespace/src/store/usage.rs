@@ -1,7 +1,35 @@
-//! The arithmetic of usage totals.
+//! The keys and the arithmetic of usage totals.
 
 use serde::{Deserialize, Serialize};
 use wire::meta::Usage;
+
+use crate::store::keys;
+
+/// One user's inodes under one quota.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Account {
+    /// The number of a separate quota, or 0 for the user's own.
+    pub quota: u8,
+    /// The user.
+    pub uid: u32,
+}
+
+impl Account {
+    /// A user's account outside the separate quotas.
+    pub fn own(uid: u32) -> Account {
+        Account { quota: 0, uid }
+    }
+
+    /// The number in the key of its record.
+    pub fn number(self) -> u64 {
+        u64::from(self.quota) << u32::BITS | u64::from(self.uid)
+    }
+
+    /// The key of its record.
+    pub fn key(self) -> Vec<u8> {
+        keys::numbered_usage(self.number())
+    }
+}
 
 /// A change of a total.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]

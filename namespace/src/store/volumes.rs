@@ -26,6 +26,8 @@ pub struct Volume {
     pub deep_file: Option<Ino>,
     /// The first deadline of its holds, in seconds since 1970. Until then the status need not read its snapshots.
     pub deadline_s: Option<i64>,
+    /// See [`VolumeInfo::frees_early`](wire::meta::volume::VolumeInfo::frees_early).
+    pub frees_early: wire::version::Since<6, bool>,
 }
 
 impl Volume {

@@ -92,7 +92,10 @@ fn fs_requests(dir: Ino, file: Ino) -> Vec<FsRequest> {
         FsRequest::Lock(lock),
         FsRequest::TestLock(lock),
         FsRequest::ListLocks { ino: file },
-        FsRequest::SetTrash { ino: dir, rule: TrashRule::Keep { for_s: 300, min_age_s: 0 } },
+        FsRequest::SetTrash {
+            ino: dir,
+            rule: TrashRule::Keep { for_s: 300, min_age_s: 0, frees_early: false.into() },
+        },
         FsRequest::ListTrashes { of: None },
         FsRequest::SetQuota { of: QuotaOf::Dir(dir), limits: Limits { bytes: Some(1 << 40), files: None } },
         FsRequest::GetQuota(QuotaOf::User(10)),

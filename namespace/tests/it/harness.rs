@@ -268,7 +268,8 @@ impl<S: Write> World<S> {
 
     /// Keeps removed files below `ino` in the trash for a day, whatever their age.
     pub fn enable_trash(&mut self, ino: Ino) {
-        self.set_trash(ino, TrashRule::Keep { for_s: 86_400, min_age_s: 0 }).unwrap();
+        self.set_trash(ino, TrashRule::Keep { for_s: 86_400, min_age_s: 0, frees_early: false.into() })
+            .unwrap();
     }
 
     pub fn set_trash(&mut self, ino: Ino, rule: TrashRule) -> Result<(), Status> {

@@ -136,7 +136,7 @@ proptest! {
     fn replayed_journal_reproduces_every_listing(steps in steps(), has_trash in any::<bool>()) {
         let mut world = World::new();
         if has_trash {
-            let rule = TrashRule::Keep { for_s: 1000, min_age_s: 0 };
+            let rule = TrashRule::Keep { for_s: 1000, min_age_s: 0, frees_early: false.into() };
             world.fs(FsRequest::SetTrash { ino: ROOT, rule }).unwrap();
         }
         let mut dirs = vec![ROOT, world.mkdir(ROOT, "d"), world.mkdir(ROOT, "e")];

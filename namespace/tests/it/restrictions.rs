@@ -375,7 +375,11 @@ fn restrictions_apply_in_snapshots() {
         world.expect(
             restrictions,
             DENIED,
-            [manage(VolumeRequest::Schedule { volume, schedule: Default::default() })],
+            [manage(VolumeRequest::Schedule {
+                volume,
+                schedule: Default::default(),
+                frees_early: false.into(),
+            })],
         );
     }
 }

@@ -100,7 +100,7 @@ async fn setting_flags_recalls_the_callers_own_delegation() {
 async fn expired_day_keeps_its_immutable_files() {
     let mut cluster = Cluster::new(0, |_| {}).await;
     let client = cluster.client(1).await;
-    let rule = TrashRule::Keep { for_s: 3600, min_age_s: 0 };
+    let rule = TrashRule::Keep { for_s: 3600, min_age_s: 0, frees_early: false.into() };
     client.fs(FsRequest::SetTrash { ino: ROOT, rule }).await.unwrap();
     let day = format!(".trash/{}", Day::of(Timestamp::now().secs));
     client.remove_files(ROOT, 2, 10).await;

@@ -7,8 +7,11 @@ use namespace::config::ServerConfig;
 use namespace::{Config, Running, start};
 use wire::host_token::HOST_ROLE;
 use wire::join::{JoinRejection, Secret, Token};
-use wire::meta::{ClusterReply, ClusterRequest, MetaReply, MetaRequest};
+use wire::meta::{
+    ClusterReply, ClusterRequest, CredentialRequest, MetaReply, MetaRequest, TokenInfo, TokenPurpose,
+};
 use wire::net::{Authority, Endpoint, JoinError, JoinKey, MemoryHub, Role, join};
+use wire::version::Added;
 
 use crate::cluster::{call, net, until};
 use crate::harness::CLUSTER;
@@ -41,18 +44,29 @@ impl Server {
     async fn with_host_token(uses: u32, may_administer: bool) -> Server {
         let server = Server::start(Arc::new(Authority::create(CLUSTER).unwrap()), 1).await;
         let hash = SECRET.host_hash(may_administer);
-        server.order(ClusterRequest::MakeToken { hash, role: HOST_ROLE, ttl_s: TTL_S, uses }).await;
+        let purpose = TokenPurpose::Host { may_administer }.into();
+        server.order(ClusterRequest::MakeToken { hash, role: HOST_ROLE, ttl_s: TTL_S, uses, purpose }).await;
         server
     }
 
-    async fn order(&self, request: ClusterRequest) {
+    async fn tokens(&self) -> Vec<TokenInfo> {
+        match self.order(ClusterRequest::Credentials(CredentialRequest::ListTokens(Added(())))).await {
+            ClusterReply::Tokens(Added(tokens)) => tokens,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    async fn order(&self, request: ClusterRequest) -> ClusterReply {
         let admin = net(&self.authority, &MemoryHub::new(), Role::Admin, 250);
         until("the leader has done it", async || {
             let reply =
                 call(&admin, self.config.listen, None, 0, MetaRequest::Cluster(request.clone())).await;
-            matches!(reply, Ok(MetaReply::Cluster(ClusterReply::Done))).then_some(())
+            match reply {
+                Ok(MetaReply::Cluster(reply @ (ClusterReply::Done | ClusterReply::Tokens(_)))) => Some(reply),
+                _ => None,
+            }
         })
-        .await;
+        .await
     }
 
     async fn join(&self, secret: Secret, role: Role, key: &JoinKey) -> Result<(), JoinRejection> {
@@ -120,6 +134,38 @@ async fn expired_host_token_admits_in_no_role() {
     for host in [host, key()] {
         assert_eq!(server.join(SECRET, HOST_ROLE, &host).await, Err(JoinRejection::Expired));
     }
+    server.running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn revoked_host_token_admits_in_no_role() {
+    let server = Server::with_host_token(3, true).await;
+    let other = Secret([8; 16]);
+    let purpose = Default::default();
+    server
+        .order(ClusterRequest::MakeToken {
+            hash: other.hash(),
+            role: Role::Brick,
+            ttl_s: TTL_S,
+            uses: 1,
+            purpose,
+        })
+        .await;
+    let host = key();
+    assert_eq!(server.join(SECRET, HOST_ROLE, &host).await, Ok(()));
+    let mut listed = server.tokens().await;
+    listed.sort_by_key(|token| token.used);
+    let shown = Vec::from_iter(listed.iter().map(|token| (token.purpose, token.used, token.uses_left)));
+    assert_eq!(shown, [(TokenPurpose::Role, 0, 1), (TokenPurpose::Host { may_administer: true }, 1, 2)]);
+    server.order(ClusterRequest::Credentials(CredentialRequest::RevokeToken(Added(listed[1].hash)))).await;
+    assert_eq!(server.tokens().await, listed[..1]);
+    for role in ROLES {
+        assert_eq!(server.join_as(&host, role, &key()).await, Err(JoinRejection::Expired), "{role}");
+    }
+    for host in [host, key()] {
+        assert_eq!(server.join(SECRET, HOST_ROLE, &host).await, Err(JoinRejection::Expired));
+    }
+    assert_eq!(server.join(other, Role::Brick, &key()).await, Ok(()));
     server.running.stop().await;
 }
 

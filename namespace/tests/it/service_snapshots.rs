@@ -228,7 +228,7 @@ async fn low_space_leaves_trash_that_a_snapshot_has() {
     let cluster = Cluster::new(2, |_| {}).await;
     let [client] = cluster.clients().await;
     let (volume, held) = volume_with_file(&client).await;
-    let rule = TrashRule::Keep { for_s: 86_400, min_age_s: 0 };
+    let rule = TrashRule::Keep { for_s: 86_400, min_age_s: 0, frees_early: true.into() };
     client.fs(FsRequest::SetTrash { ino: ROOT, rule }).await.unwrap();
     taken(volume, client.fs(take(volume, "s")).await);
     let newer = client.create_in(volume, "g").await;
@@ -251,7 +251,11 @@ async fn leader_follows_the_schedule() {
     let (volume, file) = volume_with_file(&client).await;
     let grant = client.acquire(file).await.versions.data;
     client
-        .fs(manage(VolumeRequest::Schedule { volume, schedule: "monthly=1".parse().unwrap() }))
+        .fs(manage(VolumeRequest::Schedule {
+            volume,
+            schedule: "monthly=1".parse().unwrap(),
+            frees_early: false.into(),
+        }))
         .await
         .unwrap();
     client.until_recalled(file, grant).await;
@@ -271,7 +275,7 @@ async fn scheduled_snapshot_is_taken_as_the_run_of_a_mirror_ends() {
     let new = NewSnapshot { uid: 0, hold: Some(tag.clone()), is_temporary: true, ..manual(volume, "start") };
     let start = taken(volume, client.fs(manage(VolumeRequest::Take(new))).await);
     let schedule = "monthly=1".parse().unwrap();
-    client.fs(manage(VolumeRequest::Schedule { volume, schedule })).await.unwrap();
+    client.fs(manage(VolumeRequest::Schedule { volume, schedule, frees_early: false.into() })).await.unwrap();
     client.fs(manage(VolumeRequest::Release(start, tag))).await.unwrap();
     let kinds = Vec::from_iter(snapshots(&client, volume).await.iter().map(|info| info.kind));
     assert_eq!(kinds, [SnapshotKind::Scheduled(Period::Monthly)]);
@@ -285,7 +289,11 @@ async fn low_space_deletes_scheduled_snapshots_and_those_for_jobs() {
     let kept = taken(volume, client.fs(take(volume, "manual")).await);
     let for_job = taken(volume, client.fs(take(volume, "job-77")).await);
     client
-        .fs(manage(VolumeRequest::Schedule { volume, schedule: "monthly=9".parse().unwrap() }))
+        .fs(manage(VolumeRequest::Schedule {
+            volume,
+            schedule: "monthly=9".parse().unwrap(),
+            frees_early: true.into(),
+        }))
         .await
         .unwrap();
     until("a snapshot is taken", async || (snapshots(&client, volume).await.len() > 2).then_some(())).await;
@@ -298,6 +306,36 @@ async fn low_space_deletes_scheduled_snapshots_and_those_for_jobs() {
     .await;
     assert_eq!(left[0].id, kept.id);
     assert!(left.iter().all(|info| info.id != for_job.id), "{left:?}");
+}
+
+/// The snapshot that is deleted is the newest one, so the others were not candidates.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn low_space_keeps_snapshots_by_default() {
+    let cluster = Cluster::new(2, |config| config.layer_grace = SHORT_GRACE).await;
+    let [client] = cluster.clients().await;
+    let mut volumes = Vec::new();
+    for frees_early in [false, true] {
+        let volume = client.mkdir(ROOT, &frees_early.to_string()).await;
+        client.fs(manage(VolumeRequest::Create { dir: volume })).await.unwrap();
+        let file = client.create_in(volume, "f").await;
+        client.write_and_release(file, CREATORS_GRANT, SIZE).await;
+        taken(volume, client.fs(take(volume, "job-77")).await);
+        let schedule = "monthly=9".parse().unwrap();
+        client
+            .fs(manage(VolumeRequest::Schedule { volume, schedule, frees_early: frees_early.into() }))
+            .await
+            .unwrap();
+        until("a snapshot is taken", async || (snapshots(&client, volume).await.len() == 2).then_some(()))
+            .await;
+        client.set_size(file, 0).await.unwrap();
+        volumes.push(volume);
+    }
+    cluster.bricks.iter().for_each(|brick| brick.free_bytes.store(1 << 30, Ordering::SeqCst));
+    until("the snapshots are deleted", async || {
+        snapshots(&client, volumes[1]).await.is_empty().then_some(())
+    })
+    .await;
+    assert_eq!(snapshots(&client, volumes[0]).await.len(), 2);
 }
 
 async fn restricted_client(cluster: &Cluster, node: u8) -> Client {

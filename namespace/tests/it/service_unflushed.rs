@@ -88,7 +88,7 @@ async fn removal_waits_for_the_first_flush_if_there_is_a_trash() {
     let [writer, remover] = cluster.clients().await;
     writer.create("untrashed", Access::Write).await;
     remover.unlink("untrashed").await;
-    let rule = TrashRule::Keep { for_s: 86_400, min_age_s: 0 };
+    let rule = TrashRule::Keep { for_s: 86_400, min_age_s: 0, frees_early: false.into() };
     remover.fs(FsRequest::SetTrash { ino: ROOT, rule }).await.unwrap();
     let ino = writer.create("f", Access::Write).await;
     let flushing = async {

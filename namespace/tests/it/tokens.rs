@@ -19,7 +19,7 @@ fn at(secs: i64) -> Timestamp {
 }
 
 fn make(world: &mut World, hash: TokenHash, role: Role, now: i64, ttl_s: u32, uses: u32) {
-    let token = NewToken { hash, role, ttl_s, uses };
+    let token = NewToken { hash, role, ttl_s, uses, purpose: Default::default() };
     assert_eq!(world.op(Op::CreateToken { token, now: at(now) }), Ok(Outcome::Done));
 }
 
@@ -43,8 +43,20 @@ fn token_is_limited_to_its_role_and_uses() {
     assert_eq!(redeem(&mut world, HASH, Role::Brick, 2, 13), None);
     assert_eq!(redeem(&mut world, HASH, Role::Brick, 3, 14), Some(JoinRejection::UsedUp));
     for token in [
-        NewToken { hash: TokenHash([8; 32]), role: Role::Admin, ttl_s: 1, uses: 1 },
-        NewToken { hash: TokenHash([8; 32]), role: Role::Client, ttl_s: 1, uses: 0 },
+        NewToken {
+            hash: TokenHash([8; 32]),
+            role: Role::Admin,
+            ttl_s: 1,
+            uses: 1,
+            purpose: Default::default(),
+        },
+        NewToken {
+            hash: TokenHash([8; 32]),
+            role: Role::Client,
+            ttl_s: 1,
+            uses: 0,
+            purpose: Default::default(),
+        },
     ] {
         assert_eq!(world.op(Op::CreateToken { token, now: at(20) }), Err(Status::Malformed));
     }

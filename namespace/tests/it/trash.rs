@@ -107,7 +107,7 @@ fn file_that_loses_its_last_name_goes_to_the_trash() {
 fn removed_directory_is_kept() {
     let mut world = World::new();
     let top = world.mkdir(ROOT, "top");
-    world.set_trash(top, TrashRule::Keep { for_s: 9, min_age_s: 60 }).unwrap();
+    world.set_trash(top, TrashRule::Keep { for_s: 9, min_age_s: 60, frees_early: false.into() }).unwrap();
     world.mkdir(top, "early");
     world.now += 60;
     world.fs(FsRequest::Rmdir { parent: top, name: name("early"), checked: Default::default() }).unwrap();
@@ -204,7 +204,7 @@ fn nearest_ancestor_decides_the_trash_rule() {
     assert_eq!(removed(home), "/moved/.trash/1970-01-01/file.~2~");
     assert_eq!(removed(deep), "/.trash/1970-01-01/dir/scratch/deep/file");
     let FsReply::Trashes(listed) = world.fs(FsRequest::ListTrashes { of: None }).unwrap() else { panic!() };
-    let rule = TrashRule::Keep { for_s: 86_400, min_age_s: 0 };
+    let rule = TrashRule::Keep { for_s: 86_400, min_age_s: 0, frees_early: false.into() };
     let setting = |dir, path: &'static str| TrashSetting { dir, path: path.into(), rule };
     assert_eq!(listed, [setting(ROOT, ""), setting(home, "/moved")]);
     let listed = world.fs(FsRequest::ListTrashes { of: Some(scratch) }).unwrap();
@@ -216,7 +216,7 @@ fn nearest_ancestor_decides_the_trash_rule() {
 #[test]
 fn short_lived_files_bypass_the_trash() {
     let mut world = World::new();
-    world.set_trash(ROOT, TrashRule::Keep { for_s: 9, min_age_s: 60 }).unwrap();
+    world.set_trash(ROOT, TrashRule::Keep { for_s: 9, min_age_s: 60, frees_early: false.into() }).unwrap();
     let (young, old) = (world.written_file(ROOT, "young", 5), world.written_file(ROOT, "old", 5));
     world.unlink(ROOT, "young").unwrap();
     world.now += 60;
@@ -341,7 +341,7 @@ fn users_cannot_create_or_replace_the_trash() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let other = world.mkdir(dir, ".trash");
-    let keep = TrashRule::Keep { for_s: 9, min_age_s: 0 };
+    let keep = TrashRule::Keep { for_s: 9, min_age_s: 0, frees_early: false.into() };
     assert_eq!(world.set_trash(dir, keep), Err(FsError::Exists.into()), "a user's directory has the name");
     world.rename((dir, ".trash"), (dir, "other"), RenameMode::Replace).unwrap();
     world.enable_trash(dir);
@@ -351,7 +351,10 @@ fn users_cannot_create_or_replace_the_trash() {
         assert_eq!(world.rename((dir, "other"), (dir, ".trash"), mode), Err(FsError::NotPermitted.into()));
     }
     assert_eq!(world.set_trash(trash, keep), Err(FsError::Invalid.into()));
-    assert_eq!(world.set_trash(dir, TrashRule::Keep { for_s: 0, min_age_s: 0 }), Err(Status::Malformed));
+    assert_eq!(
+        world.set_trash(dir, TrashRule::Keep { for_s: 0, min_age_s: 0, frees_early: false.into() }),
+        Err(Status::Malformed)
+    );
     // An empty trash can be removed, and is recreated when needed.
     world.fs(FsRequest::Rmdir { parent: dir, name: name(".trash"), checked: Default::default() }).unwrap();
     let request = FsRequest::Mkdir { parent: dir, name: name(".trash"), new: new(0o777) };
@@ -596,7 +599,7 @@ impl Client {
 }
 
 fn keep_for(for_s: u32) -> TrashRule {
-    TrashRule::Keep { for_s, min_age_s: 0 }
+    TrashRule::Keep { for_s, min_age_s: 0, frees_early: false.into() }
 }
 
 /// A day's directory expires after the retention time of its rule, and not earlier, however many files it has.
@@ -631,7 +634,13 @@ async fn trash_day_expires_after_its_retention() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clock_that_was_ahead_expires_nothing_early() {
     let mut cluster = Cluster::new(2, |config| config.clock_offset_s = 100 * DAY_S).await;
-    let token = ClusterRequest::MakeToken { hash: TokenHash([7; 32]), role: Role::Brick, ttl_s: 60, uses: 1 };
+    let token = ClusterRequest::MakeToken {
+        hash: TokenHash([7; 32]),
+        role: Role::Brick,
+        ttl_s: 60,
+        uses: 1,
+        purpose: Default::default(),
+    };
     cluster.request(token).await.unwrap();
     cluster.config.clock_offset_s = 0;
     cluster.restart().await;
@@ -666,7 +675,37 @@ async fn clock_that_was_ahead_expires_nothing_early() {
     cluster.assert_consistent().await;
 }
 
-/// When space is short, the oldest day of all trashes is discarded first, and only as much as is needed.
+const FREE_EARLY: TrashRule =
+    TrashRule::Keep { for_s: u32::MAX, min_age_s: 0, frees_early: wire::version::Since(true) };
+
+/// The pass that frees the last trash has come by the others first, and space stays short.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_cluster_keeps_the_trash() {
+    let cluster = Cluster::new(2, |_| {}).await;
+    let client = cluster.client(1).await;
+    let today = Day::of(Timestamp::now().secs);
+    let outer = client.mkdir(Ino::ROOT, "outer").await;
+    let [inner, plain, last] = [
+        client.mkdir(outer, "inner").await,
+        client.mkdir(Ino::ROOT, "plain").await,
+        client.mkdir(Ino::ROOT, "last").await,
+    ];
+    for (ino, rule) in
+        [(outer, FREE_EARLY), (inner, keep_for(86_400)), (plain, keep_for(86_400)), (last, FREE_EARLY)]
+    {
+        client.fs(FsRequest::SetTrash { ino, rule }).await.unwrap();
+        client.remove_files(ino, 1, 1 << 20).await;
+    }
+    cluster.bricks.iter().for_each(|brick| brick.free_bytes.store(1 << 30, Ordering::SeqCst));
+    let has_file = async |dir: &str| client.find(&format!("{dir}/.trash/{today}/file0")).await.is_some();
+    until("the last trash is freed", async || (!has_file("last").await).then_some(())).await;
+    assert_eq!(
+        [has_file("outer").await, has_file("outer/inner").await, has_file("plain").await],
+        [false, true, true]
+    );
+}
+
+/// When space is short, the oldest day of the trashes that allow it is discarded first, and only as much as is needed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_cluster_discards_the_oldest_trash() {
     let cluster = Cluster::new(2, |config| config.brick_grace = std::time::Duration::from_millis(100)).await;
@@ -674,7 +713,7 @@ async fn full_cluster_discards_the_oldest_trash() {
     let today = Day::of(Timestamp::now().secs);
     for (dir, day) in [("a", "2020-02-02"), ("b", "2020-01-01"), ("c", "2020-03-03")] {
         let ino = client.mkdir(Ino::ROOT, dir).await;
-        client.fs(FsRequest::SetTrash { ino, rule: keep_for(u32::MAX) }).await.unwrap();
+        client.fs(FsRequest::SetTrash { ino, rule: FREE_EARLY }).await.unwrap();
         client.remove_files(ino, 1, 40 << 30).await;
         let parent = client.find(&format!("{dir}/.trash")).await.unwrap();
         let rename = FsRequest::Rename {

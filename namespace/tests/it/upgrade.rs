@@ -21,7 +21,7 @@ use crate::harness::{CLUSTER, ROOT, World, registration};
 use crate::raft_harness::{Caller, RaftCluster, address};
 
 /// The format of a directory that the last release opens.
-const OLD_FORMAT: u64 = 2;
+const OLD_FORMAT: u64 = 3;
 
 fn format_of(dir: &Path) -> u64 {
     let identity = std::fs::read(dir.join(identity::FILE)).unwrap();

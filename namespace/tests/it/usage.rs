@@ -4,6 +4,7 @@ use namespace::store::{Read, keys};
 use wire::id::Ino;
 use wire::meta::*;
 use wire::status::FsError;
+use wire::version::Added;
 
 use crate::harness::{ROOT, World, name, new};
 
@@ -239,5 +240,33 @@ fn reservation_counts_against_the_quota() {
     world.release(image);
     world.set_size(image, 2 * BLOCK);
     assert_eq!(world.usage(dir).0, 5);
+    world.assert_consistent();
+}
+
+#[test]
+fn separate_quota_replaces_that_of_the_user() {
+    let mut world = World::new();
+    world.op(namespace::command::Op::RaiseVersion(Added(6))).unwrap();
+    let [home, first, second] = ["home", "first", "second"].map(|text| world.mkdir(ROOT, text));
+    for (dir, number) in [(first, 1), (second, 2)] {
+        world.limit(QuotaOf::Separate(Added(SeparateQuota { dir, number })), Some(2 * BLOCK), Some(4));
+    }
+    world.limit(QuotaOf::User(10), Some(BLOCK), None);
+    let large = world.file(home, "large");
+    assert!(!world.write(large, 100));
+    assert_eq!(world.make(home, "more"), Err(FsError::QuotaExceeded));
+    let own = world.quota(QuotaOf::User(10)).usage;
+
+    let below = world.mkdir(first, "below");
+    let record = world.file(below, "record");
+    assert!(world.write(record, 1));
+    world.make(first, "last").unwrap();
+    assert_eq!(world.make(below, "more"), Err(FsError::QuotaExceeded), "the quota has four inodes");
+    world.rename((below, "record"), (home, "record"), RenameMode::Replace).unwrap();
+    assert!(!world.write(record, 1), "a file keeps its quota when it moves");
+    world.make(second, "command").unwrap();
+    assert_eq!(world.quota(QuotaOf::User(10)).usage, own);
+    let Ok(FsReply::Quotas(listed)) = world.fs(FsRequest::ListQuotas) else { panic!("no list") };
+    assert!(listed.iter().all(|quota| matches!(quota.of, QuotaOf::User(0 | 10))), "{listed:?}");
     world.assert_consistent();
 }

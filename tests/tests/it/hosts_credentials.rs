@@ -224,7 +224,7 @@ fn restricted_mount_reads_on_without_its_leader() -> Result<()> {
     cluster.json("class apply --cold", Some(&old))?;
     ensure!(cluster.files_by_pool(&old)?.keys().eq(["archive"]));
     let token = cluster.token("client", &["--no-root"])?;
-    cluster.start_mount_with(&format!(",token={token}"))?;
+    cluster.start_mount_with(&format!(",token={token},stalereads"))?;
     let dir = cluster.mountpoint().to_owned();
     let is_denied = |name| {
         std::fs::read(dir.join(name)).is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied)

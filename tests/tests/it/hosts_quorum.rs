@@ -334,7 +334,7 @@ fn what_is_left_of_three_is_read_until_it_is_recovered() -> Result<()> {
     std::os::unix::fs::symlink("large", dir.join("link"))?;
     let mut open = fs::File::options().write(true).open(dir.join("large"))?;
     // Where a program is at work, and the namespace was not told of all that it did.
-    let busy = cluster.add_mount_with(",nodirsync")?.join("busy");
+    let busy = cluster.add_mount_with(",nodirsync,stalereads")?.join("busy");
     fs::create_dir(&busy)?;
     let is_over = Arc::new(AtomicBool::new(false));
     let program = std::thread::spawn({

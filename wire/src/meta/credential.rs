@@ -6,6 +6,7 @@ use crate::handshake::Role;
 use crate::id::NodeId;
 use crate::join::{PublicKey, TokenHash};
 use crate::net::Restrictions;
+use crate::version::Added;
 
 /// The most credentials in one reply.
 pub const MAX_CREDENTIALS: usize = 1024;
@@ -23,6 +24,38 @@ pub struct CredentialInfo {
     pub expires_s: i64,
     /// The host name that its first user reported.
     pub host: String,
+}
+
+/// What a join token admits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub enum TokenPurpose {
+    /// Nodes of the token's role. Every token from before cluster version 6 has this purpose.
+    #[default]
+    Role,
+    /// Hosts in all their roles.
+    Host {
+        /// Whether a host may run a namespace server.
+        may_administer: bool,
+    },
+    /// One role of a host that has redeemed this host token.
+    RoleOfHost(TokenHash),
+}
+
+/// A join token that has not expired.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TokenInfo {
+    /// The hash that identifies it.
+    pub hash: TokenHash,
+    /// The role in which it is redeemed.
+    pub role: Role,
+    /// What it admits.
+    pub purpose: TokenPurpose,
+    /// Its expiry, in seconds since 1970.
+    pub expires_s: i64,
+    /// How often it has been redeemed.
+    pub used: u32,
+    /// How many more times it may be redeemed.
+    pub uses_left: u32,
 }
 
 /// The operations on credentials.
@@ -48,4 +81,8 @@ pub enum CredentialRequest {
         /// The restrictions of the credentials that are issued for it.
         restrictions: Restrictions,
     },
+    /// Lists the join tokens that an administrator has made. -> `Tokens`
+    ListTokens(Added<6, ()>),
+    /// Makes a join token expire now, with the tokens for the roles of its hosts. -> `Done`
+    RevokeToken(Added<6, TokenHash>),
 }

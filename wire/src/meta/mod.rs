@@ -46,7 +46,7 @@ pub use cluster::{
     SessionClass, SessionGrant, SessionStatus, SettingsChange, Sharing, SlowDisk, UpgradeRequest, Versions,
     WORKER_MOUNT, is_full, slewed,
 };
-pub use credential::{CredentialInfo, CredentialRequest, MAX_CREDENTIALS};
+pub use credential::{CredentialInfo, CredentialRequest, MAX_CREDENTIALS, TokenInfo, TokenPurpose};
 pub use delegation::{
     DelegatedDirs, DelegatedOp, DelegatedStep, MAX_DELEGATED_ENTRIES, MAX_FLUSH_STEPS, MAX_RESERVED_INODES,
     MAX_UNFLUSHED_STEPS,
@@ -70,7 +70,7 @@ pub use read_lease::{
 };
 pub use reservation::{MAX_RESERVED_RANGES, Reservation, ReservationChange};
 pub use trash::{TRASH_NAME, TrashRule, TrashSetting};
-pub use usage::{Limits, Quota, QuotaOf, Usage};
+pub use usage::{Limits, Quota, QuotaOf, SeparateQuota, Usage};
 pub use watch::{Change, Changes, Journal, JournalLimits, JournalPage, WATCH_NAME, What};
 
 /// Longest target of a symbolic link, in bytes.

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Name;
 use crate::id::Ino;
+use crate::version::Since;
 
 /// The name of a directory's trash.
 pub const TRASH_NAME: &[u8] = b".trash";
@@ -30,6 +31,8 @@ const DAY_S: u32 = 86_400;
 const UNITS: [(char, u32); 4] = [('d', DAY_S), ('h', 3600), ('m', 60), ('s', 1)];
 /// The keyword between the retention time and the minimum age in a rule's text.
 const MIN_AGE: &str = "min-age";
+/// The last word of a rule that allows early deletion.
+const FREE_EARLY: &str = "free-early";
 
 /// What happens to a file in a directory tree when its last link is removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,6 +47,8 @@ pub enum TrashRule {
         for_s: u32,
         /// The minimum age, in seconds. A younger file is freed at once.
         min_age_s: u32,
+        /// The oldest days are deleted before their time while the cluster is nearly full.
+        frees_early: Since<6, bool>,
     },
 }
 
@@ -81,9 +86,12 @@ impl fmt::Display for TrashRule {
         match *self {
             TrashRule::AsAbove => f.write_str("inherit"),
             TrashRule::Free => f.write_str("off"),
-            TrashRule::Keep { for_s, min_age_s: TRASH_MIN_AGE_S } => f.write_str(&format_seconds(for_s)),
-            TrashRule::Keep { for_s, min_age_s } => {
-                write!(f, "{} {MIN_AGE} {}", format_seconds(for_s), format_seconds(min_age_s))
+            TrashRule::Keep { for_s, min_age_s, frees_early } => {
+                f.write_str(&format_seconds(for_s))?;
+                if min_age_s != TRASH_MIN_AGE_S {
+                    write!(f, " {MIN_AGE} {}", format_seconds(min_age_s))?;
+                }
+                if *frees_early { write!(f, " {FREE_EARLY}") } else { Ok(()) }
             }
         }
     }
@@ -93,15 +101,16 @@ impl FromStr for TrashRule {
     type Err = NoRule;
 
     fn from_str(text: &str) -> Result<Self, NoRule> {
-        let words: Vec<&str> = text.split_ascii_whitespace().collect();
+        let mut words: Vec<&str> = text.split_ascii_whitespace().collect();
+        let frees_early = Since(words.pop_if(|word| *word == FREE_EARLY).is_some());
         let (for_s, min_age_s) = match words[..] {
-            ["inherit"] => return Ok(TrashRule::AsAbove),
-            ["off" | "0"] => return Ok(TrashRule::Free),
+            ["inherit"] if !*frees_early => return Ok(TrashRule::AsAbove),
+            ["off" | "0"] if !*frees_early => return Ok(TrashRule::Free),
             [time] => (parse_seconds(time)?, TRASH_MIN_AGE_S),
             [time, MIN_AGE, min_age] => (parse_seconds(time)?, parse_seconds(min_age)?),
             _ => return Err(NoRule),
         };
-        Ok(if for_s == 0 { TrashRule::Free } else { TrashRule::Keep { for_s, min_age_s } })
+        Ok(if for_s == 0 { TrashRule::Free } else { TrashRule::Keep { for_s, min_age_s, frees_early } })
     }
 }
 
@@ -197,7 +206,7 @@ mod tests {
 
     #[test]
     fn encoding_is_stable() {
-        let keep = TrashRule::Keep { for_s: 300, min_age_s: 60 };
+        let keep = TrashRule::Keep { for_s: 300, min_age_s: 60, frees_early: false.into() };
         let set = |rule| postcard::to_stdvec(&FsRequest::SetTrash { ino: Ino(9), rule }).unwrap();
         assert_eq!(set(TrashRule::AsAbove), [31, 9, 0]);
         assert_eq!(set(TrashRule::Free), [31, 9, 1]);
@@ -213,9 +222,14 @@ mod tests {
         for (text, rule) in [
             ("inherit", TrashRule::AsAbove),
             ("off", TrashRule::Free),
-            ("30d", TrashRule::Keep { for_s: 30 * DAY_S, min_age_s: 60 }),
-            ("36h min-age 0s", TrashRule::Keep { for_s: 36 * 3600, min_age_s: 0 }),
-            ("90s min-age 5m", TrashRule::Keep { for_s: 90, min_age_s: 300 }),
+            ("30d", TrashRule::Keep { for_s: 30 * DAY_S, min_age_s: 60, frees_early: false.into() }),
+            ("36h min-age 0s", TrashRule::Keep { for_s: 36 * 3600, min_age_s: 0, frees_early: false.into() }),
+            ("1d free-early", TrashRule::Keep { for_s: DAY_S, min_age_s: 60, frees_early: Since(true) }),
+            (
+                "1d min-age 1s free-early",
+                TrashRule::Keep { for_s: DAY_S, min_age_s: 1, frees_early: Since(true) },
+            ),
+            ("90s min-age 5m", TrashRule::Keep { for_s: 90, min_age_s: 300, frees_early: false.into() }),
         ] {
             assert_eq!((text.parse(), rule.to_string()), (Ok(rule), text.to_owned()));
         }

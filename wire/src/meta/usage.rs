@@ -4,6 +4,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::id::Ino;
+use crate::version::Added;
 
 /// The usage of a directory tree, or of all inodes that a user owns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -51,6 +52,18 @@ pub enum QuotaOf {
     User(u32),
     /// The default for each user who has no limits of their own, except root.
     EachUser,
+    /// Each user's part of a separate quota.
+    Separate(Added<6, SeparateQuota>),
+}
+
+/// A quota that takes the place of the users' own. It counts a directory, and every inode that is created in a directory
+/// that it counts. An inode keeps its quota when it moves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct SeparateQuota {
+    /// The directory.
+    pub dir: Ino,
+    /// The number of the quota, from 1. Several directories can have the same one.
+    pub number: u8,
 }
 
 /// The usage and the limits of one subject.

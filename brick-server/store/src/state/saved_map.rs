@@ -14,6 +14,7 @@
 //! | 4 | 0.2.0 | adds compact tables and revoked credentials |
 //! | 5 | 0.3.0 | protocol version 4: adds the cluster version and pools |
 //! | 6 | 0.4.0 | protocol version 5 |
+//! | 7 | 0.5.0 | protocol version 6 |
 //!
 //! 1. A new map goes to a second file, and the two are exchanged once it is durable. A crash leaves one of them
 //!    (`newest_map_survives_a_crash`).

@@ -35,7 +35,9 @@ pub fn findings(status: &ClusterStatus) -> Vec<Finding> {
 
 /// The findings that concern no single brick.
 pub fn of_cluster(status: &ClusterStatus) -> Vec<Finding> {
-    let mut all: Vec<Finding> = status.servers.iter().filter_map(namespace_space).collect();
+    let space = DiskSpace::of_voters(&status.servers);
+    let mut all: Vec<Finding> =
+        status.servers.iter().filter_map(|server| namespace_space(server, space)).collect();
     all.extend(status.too_full_to_repair.iter().map(|pool| repair_space(status, *pool)));
     if *status.map.background == BackgroundRate::Paused {
         let message =
@@ -48,7 +50,8 @@ pub fn of_cluster(status: &ClusterStatus) -> Vec<Finding> {
 /// Whether a disk impairs the cluster now.
 pub fn any_needs_attention(status: &ClusterStatus) -> bool {
     let has_chains = |disk: &SlowDisk| status.map.chains_of(disk.brick).next().is_some();
-    status.slow_disks.iter().any(has_chains) || DiskSpace::of_voters(&status.servers) != DiskSpace::Ample
+    let is_short = |server: &ServerInfo| server.disk.is_some_and(|disk| disk.space() != DiskSpace::Ample);
+    status.slow_disks.iter().any(has_chains) || status.servers.iter().any(is_short)
 }
 
 /// A brick's note for a slow disk.
@@ -71,9 +74,14 @@ pub fn late_scrub_note(age_s: u64) -> String {
     format!("its scrub has run for {}: raise --scrub-rate", units::duration(age_s))
 }
 
-fn namespace_space(server: &ServerInfo) -> Option<Finding> {
+/// `of_cluster` is the space that decides for all servers.
+fn namespace_space(server: &ServerInfo, of_cluster: DiskSpace) -> Option<Finding> {
     let disk = server.disk.0?;
     let (severity, effect) = match disk.space() {
+        own if own > of_cluster => {
+            let severity = if own == DiskSpace::Exhausted { Severity::Critical } else { Severity::Warning };
+            (severity, "it stops when the disk is full".to_owned())
+        }
         DiskSpace::Exhausted => (Severity::Critical, "no file can be created".to_owned()),
         DiskSpace::Low => (Severity::Warning, "small files go to bricks".to_owned()),
         DiskSpace::Ample if disk.lacks_space_for_snapshot() => (

@@ -127,6 +127,7 @@ mod tests {
                 path,
                 is_ready: true,
                 schedule,
+                frees_early: false.into(),
                 snapshots: 6,
                 overdue_s: 600,
             }],

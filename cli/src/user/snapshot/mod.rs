@@ -77,6 +77,9 @@ pub enum Command {
         /// How many to keep of minutely, hourly, daily, weekly and monthly, as in hourly=24,daily=14; or off
         #[arg(value_name = "SCHEDULE")]
         schedule: Option<Schedule>,
+        /// Delete the oldest snapshots of the schedule and of jobs while the cluster is nearly full
+        #[arg(long, requires = "schedule")]
+        free_early: bool,
     },
     /// Bring back files or trees from a snapshot
     ///
@@ -140,9 +143,20 @@ pub fn run(command: Command) -> Result<ExitCode> {
         Command::Delete { dir, names } => return Ok(delete(&volume::open(&dir)?, &names)),
         Command::List { dir, versions: false, json } => list(&dir, json)?,
         Command::List { dir, versions: true, json } => versions::list(&dir, json)?,
-        Command::Schedule { dir, schedule: None } => println!("{}", volume::open(&dir)?.info().schedule),
-        Command::Schedule { dir, schedule: Some(schedule) } => {
-            let set = volume::open(&dir)?.set_schedule(schedule);
+        Command::Schedule { dir, schedule: None, .. } => {
+            let volume = volume::open(&dir)?;
+            println!(
+                "{}{}",
+                volume.info().schedule,
+                if *volume.info().frees_early { " --free-early" } else { "" }
+            );
+        }
+        Command::Schedule { dir, schedule: Some(schedule), free_early } => {
+            let volume = volume::open(&dir)?;
+            if free_early {
+                files::version::require(&dir, wire::version::FREES_EARLY, "--free-early")?;
+            }
+            let set = volume.set_schedule(schedule, free_early);
             set.with_context(|| format!("cannot set the schedule of {}", shown(&dir)))?;
         }
         Command::Restore(options) => restore::run(&options)?,

@@ -23,6 +23,8 @@ use super::{Frame, Received, Receiver, Sender, Start, Stream, tasks};
 
 /// The exit status for a command that cannot be executed, as in a shell.
 const NOT_FOUND: i32 = 127;
+/// The exit status for a command whose files are not stored.
+pub const NOT_STORED: i32 = 255;
 /// The most frames of tasks that wait to be sent.
 const BACKLOG: usize = 32;
 
@@ -36,6 +38,26 @@ fn is_terminating() -> bool {
     SignalFd::with_flags(&SigSet::from(nix::sys::signal::SIGTERM), SfdFlags::SFD_CLOEXEC).is_ok_and(
         |pending| rustix::event::poll(&mut [PollFd::new(&pending, PollFlags::IN)], Some(&at_once)) == Ok(1),
     )
+}
+
+fn not_stored(reason: &str) -> Frame {
+    Frame::Errors(format!("brickyard: the job has failed, because {reason}\n").into_bytes())
+}
+
+/// Calls `store` if some of the frames report the success of a task. If it fails, those report a failure instead.
+fn store_before_success(frames: Vec<Frame>, store: impl Fn() -> Result<(), String>) -> Vec<Frame> {
+    let successful = |frame: &Frame| match frame {
+        Frame::Of(rank, end) if **end == Frame::Exit(0) => Some(*rank),
+        _ => None,
+    };
+    let Some(Err(reason)) = frames.iter().find_map(successful).map(|_| store()) else { return frames };
+    let fail = |frame: Frame| match successful(&frame) {
+        Some(rank) => {
+            [not_stored(&reason), Frame::Exit(NOT_STORED)].map(|own| Frame::Of(rank, Box::new(own))).into()
+        }
+        None => vec![frame],
+    };
+    frames.into_iter().flat_map(fail).collect()
 }
 
 /// A stream whose first frame has been answered. Each way to serve it removes the stream at the end.
@@ -64,8 +86,9 @@ impl Relay {
         }
     }
 
-    /// Runs one command, and returns its exit status. The command gets `SIGHUP` if the client goes away first.
-    pub fn run_command(self, command: Command) -> Result<i32> {
+    /// Runs one command, and returns its exit status. The command gets `SIGHUP` if the client goes away first. It
+    /// succeeds only if `store` does, which writes back its files.
+    pub fn run_command(self, command: Command, store: impl Fn() -> Result<(), String>) -> Result<i32> {
         let Relay { start, stream, mut sender, receiver } = self;
         let program = command.get_program().to_string_lossy().into_owned();
         let status = match process::spawn(command, Setup { terminal: start.terminal, ..Setup::default() }) {
@@ -75,7 +98,11 @@ impl Relay {
                 sender.send(&Frame::Errors(text.into_bytes())).map(|()| NOT_FOUND)
             }
         };
-        let finished = status.and_then(|status| {
+        let finished = status.and_then(|mut status| {
+            if let Some(Err(reason)) = (status == 0).then(store) {
+                sender.send(&not_stored(&reason))?;
+                status = NOT_STORED;
+            }
             sender.send(&Frame::Exit(status))?;
             // The stream is removed when its job is over, so the job has to last until the client has read everything.
             let mut pause = Duration::from_millis(2);
@@ -89,8 +116,8 @@ impl Relay {
         finished
     }
 
-    /// Runs the [tasks] of a step, until the client ends the stream.
-    pub fn run_tasks(self) -> Result<()> {
+    /// Runs the [tasks] of a step, until the client ends the stream. `store` is as for [`Relay::run_command`].
+    pub fn run_tasks(self, store: impl Fn() -> Result<(), String>) -> Result<()> {
         let Relay { start, stream, mut sender, mut receiver } = self;
         let ((order, orders), (report, reports)) = (mpsc::channel(), mpsc::sync_channel(BACKLOG));
         let is_broken = &AtomicBool::new(false);
@@ -107,7 +134,8 @@ impl Relay {
                 }
             });
             let sent = reports.iter().try_for_each(|first| {
-                sender.send_all(&Vec::from_iter([first].into_iter().chain(reports.try_iter().take(BACKLOG))))
+                let frames = [first].into_iter().chain(reports.try_iter().take(BACKLOG)).collect();
+                sender.send_all(&store_before_success(frames, &store))
             });
             is_broken.store(true, Ordering::Relaxed);
             drop(reports);
@@ -179,5 +207,21 @@ fn feed(mut receiver: Receiver, mut input: Option<File>, has_terminal: bool) {
         };
         // Further input is dropped, as for any command that has closed its own.
         input.take_if(|_| passed.is_err());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_task_succeeds_only_if_its_files_are_stored() {
+        let of = |rank, frame| Frame::Of(rank, Box::new(frame));
+        let others = vec![of(0, Frame::Output(b"x".into())), of(0, Frame::Exit(3))];
+        assert_eq!(store_before_success(others.clone(), || unreachable!()), others);
+        let all = [others.clone(), vec![of(1, Frame::Exit(0))]].concat();
+        assert_eq!(store_before_success(all.clone(), || Ok(())), all);
+        let failed = [others, vec![of(1, not_stored("lost")), of(1, Frame::Exit(NOT_STORED))]].concat();
+        assert_eq!(store_before_success(all, || Err("lost".into())), failed);
     }
 }

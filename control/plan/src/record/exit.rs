@@ -158,7 +158,7 @@ pub mod failed {
     pub const MIGRATING: u32 = 24;
     /// Exit status 99, or `qmod -rj`: run again.
     pub const RESCHEDULE: u32 = 25;
-    /// An output or input file can't be opened.
+    /// An output or input file can't be opened, or the job's files are not stored.
     pub const OUTPUT: u32 = 26;
     /// The interpreter or program can't be executed.
     pub const SHELL: u32 = 27;

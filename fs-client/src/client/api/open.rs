@@ -155,7 +155,10 @@ impl Client {
                         let opened = self.open_existing((parent, &name), options).await;
                         return opened.map_err(|error| if error.is_gone() { full } else { error });
                     }
-                    created => return created,
+                    created => {
+                        return created
+                            .inspect(|created| created.file.inode.state().created_in = Some(parent));
+                    }
                 }
                 match self.open_existing((parent, &name), options).await {
                     Err(error) if error.is_gone() => {

@@ -1,10 +1,12 @@
 //! `fsync` of files and directories, and of everything.
 
+use std::sync::Arc;
+
 use wire::id::Ino;
 use wire::meta::WriteMode;
 
 use super::Client;
-use crate::client::file::File;
+use crate::client::file::{File, Inode};
 use crate::client::lease::SeenLosses;
 use crate::error::Error;
 use crate::metrics::add;
@@ -57,6 +59,40 @@ impl Client {
         self.run("sync", Ino::ROOT, work).await
     }
 
+    /// [`Client::sync_all`] for a program. It also reports once that a file has lost data which no handle has reported.
+    ///
+    /// # Errors
+    /// The first failure, or that loss.
+    pub async fn sync_mount(&self) -> Result<(), Error> {
+        self.sync_all().await.and_then(|()| self.files.table.report_losses(None))
+    }
+
+    /// Makes the changes of some files and directories durable. [`Client::follow_losses`] reports those that are lost.
+    pub(crate) async fn sync_inodes(&self, inodes: &[Ino]) -> Result<(), Error> {
+        let work = async {
+            self.files.sync(inodes.iter().filter_map(|ino| self.unclean(*ino)).collect()).await?;
+            for ino in inodes {
+                self.namespace().until_known(*ino).await?;
+            }
+            Ok(())
+        };
+        self.run("sync", Ino::ROOT, work).await
+    }
+
+    /// Whether each change of a file or a directory by this client is durable or lost.
+    pub(crate) fn is_synced(&self, ino: Ino) -> bool {
+        self.unclean(ino).is_none() && self.namespace().is_known(ino)
+    }
+
+    fn unclean(&self, ino: Ino) -> Option<Arc<Inode>> {
+        self.files.table.get(ino).filter(|inode| !inode.state().writeback.is_clean())
+    }
+
+    /// Has `follow` called for each inode that loses a change. It must not call the client. The first mount counts.
+    pub(crate) fn follow_losses(&self, follow: impl Fn(Ino, &Error) + Send + Sync + 'static) {
+        self.files.follow_loss.get_or_init(|| Box::new(follow));
+    }
+
     pub(super) async fn sync_data(&self) -> Result<(), Error> {
         self.files.sync(self.files.table.unclean()).await
     }
@@ -66,13 +102,20 @@ impl Client {
         self.namespace().delegations.losses.seen()
     }
 
-    /// `fsync` of an open directory. It returns when all metadata operations of this client are durable.
+    /// `fsync` of an open directory. It returns when all metadata operations of this client are durable, and the data of
+    /// the files that it has created there.
     ///
     /// # Errors
-    /// [`Error::Deadline`], and the loss of delegated operations with a session.
+    /// [`Error::Deadline`], the loss of delegated operations with a session, and the loss of such a file's data.
     pub(crate) async fn sync_dir(&self, ino: Ino, seen: &SeenLosses) -> Result<(), Error> {
-        let namespace = self.namespace();
-        self.run("fsync", ino, namespace.sync_names(namespace.delegations.losses.told(), Some((ino, seen))))
-            .await
+        let work = async {
+            let reported = self.namespace().delegations.losses.told();
+            let mut created = self.files.table.unclean();
+            created.retain(|inode| inode.state().created_in == Some(ino));
+            self.files.sync(created).await?;
+            let names = self.namespace().sync_names(reported, Some((ino, seen))).await;
+            names.and(self.files.table.report_losses(Some(ino)))
+        };
+        self.run("fsync", ino, work).await
     }
 }

@@ -83,11 +83,13 @@ impl Files {
             Sharing::Sole => has_first_grant,
             Sharing::Shared => self.namespace.works_here() && self.namespace.is_own(inode.ino),
         };
-        is_plain
+        let is_taken = is_plain
             && self.rpc.has_room()
             && !self.locks.is_any(inode.ino)
             && is_private()
-            && self.backlog.add(inode)
+            && self.backlog.add(inode);
+        inode.state().upkeep.is_backlogged |= is_taken;
+        is_taken
     }
 
     pub(super) async fn keep_writing_backlog(self: Arc<Self>) {

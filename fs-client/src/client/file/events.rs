@@ -62,6 +62,10 @@ impl Observer for Files {
         });
     }
 
+    fn step_lost(&self, ino: Ino) {
+        self.note_loss(ino, &Error::SessionOver);
+    }
+
     fn not_stored(self: Arc<Self>, ino: Ino) {
         let Some(inode) = self.table.get(ino) else { return };
         self.update(&inode, |state| {

@@ -40,6 +40,10 @@ pub(crate) struct Failures {
     pub(super) last: Option<Error>,
     /// No handle has reported the last one. The next handle that is opened does.
     pub(super) is_unreported: bool,
+    /// An `fsync` of the file's directory has reported the last one.
+    pub(super) is_reported_to_directory: bool,
+    /// A flush of the whole mount has reported the last one.
+    pub(super) is_reported_to_mount: bool,
 }
 
 /// What the background work knows of an inode.
@@ -62,6 +66,10 @@ pub(super) struct Upkeep {
     pub(super) unstable_bytes: u64,
     /// The last writer. The buffered writes are sent in its turns.
     pub(super) writer: Requester,
+    /// The backlog has taken the file since its last write.
+    pub(super) is_backlogged: bool,
+    /// The error of the last flight, if its data is sent again.
+    pub(super) delay: Option<Error>,
 }
 
 #[derive(Debug)]
@@ -89,6 +97,8 @@ pub(crate) struct State {
     pub(crate) is_full: bool,
     /// The mtime after this client's last flush.
     pub(super) own_mtime: Option<Timestamp>,
+    /// The directory in which this client has created the file.
+    pub(crate) created_in: Option<Ino>,
     /// The file has no capabilities while it has this many extended attributes.
     pub(crate) harmless_xattrs: Option<u32>,
     /// The guards under which the cached writes were made.
@@ -113,6 +123,7 @@ impl Inode {
             is_inline_declined: false,
             is_full: false,
             own_mtime: None,
+            created_in: None,
             harmless_xattrs: None,
             guards: Vec::new(),
             failures: Failures::default(),
@@ -227,7 +238,8 @@ impl State {
 
     /// Records an error for all handles.
     pub(crate) fn fail(&mut self, error: Error) {
-        self.failures = Failures { count: self.failures.count + 1, last: Some(error), is_unreported: true };
+        let count = self.failures.count + 1;
+        self.failures = Failures { count, last: Some(error), is_unreported: true, ..Failures::default() };
         self.version += 1;
     }
 }

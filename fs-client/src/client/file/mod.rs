@@ -69,9 +69,12 @@ use self::elastic::{BYTES_PER_SECOND, Elastic, SMALL_WRITES_PER_SECOND};
 use super::lease::Namespace;
 use super::readahead::{NextFiles, Streams};
 use super::rpc::Rpc;
+use crate::error::Error;
 
 /// The most attribute flushes in flight. The namespace keeps only some thousand replies for a session.
 const MAX_FLUSHES: usize = 256;
+
+type FollowLoss = Box<dyn Fn(Ino, &Error) + Send + Sync>;
 
 /// All files of a client.
 pub(crate) struct Files {
@@ -90,6 +93,8 @@ pub(crate) struct Files {
     recalls: Mutex<HashSet<(Ino, DataVersion)>>,
     /// Asks the mount to call [`Inode::end_append`].
     pub(crate) report_end_of_write: OnceLock<Box<dyn Fn(Ino) + Send + Sync>>,
+    /// Informs the mount of each lost change. It is called under the lock of the inode's state.
+    pub(crate) follow_loss: OnceLock<FollowLoss>,
     /// The bytes that may still be written before writers wait.
     window: window::Window,
     /// Limit the bulk writes in flight, and separately the small ones.
@@ -122,6 +127,7 @@ impl Files {
             creations: creations::Creations::default(),
             recalls: Mutex::default(),
             report_end_of_write: OnceLock::new(),
+            follow_loss: OnceLock::new(),
             window: window::Window::new(config.window_bytes, config.max_growth),
             flight_slots: Elastic::new(config.flights.max(1), BYTES_PER_SECOND, config.max_growth),
             small_flight_slots: Elastic::new(

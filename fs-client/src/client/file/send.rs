@@ -2,8 +2,12 @@
 //!
 //! 1. At most [`ClientConfig::window_bytes`](crate::ClientConfig) are dirty or in flight, times the window's growth
 //!    (`the_window_is_never_exceeded`).
-//! 2. No brick accepts a write while the namespace is unreachable. The client keeps the data then, however long that
-//!    lasts (`what_nobody_waits_for_is_kept_while_the_namespace_is_silent`).
+//! 2. A timeout fails the call that waits, and discards nothing. The client keeps the data however long the bricks or the
+//!    namespace are down (`closed_file_outlasts_an_outage_of_its_bricks`,
+//!    `what_nobody_waits_for_is_kept_while_the_namespace_is_silent`). A write under a shared lease is the exception,
+//!    because it could replace a later write of another client.
+//! 3. A file whose `close` did not wait also keeps its data while its bricks are full
+//!    (`closed_file_waits_for_space`).
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -15,8 +19,10 @@ use tokio::time::{Instant, timeout};
 use wire::brick::WriteOp;
 use wire::chunk::BLOCK_BYTES;
 use wire::fair::Requester;
-use wire::id::SessionId;
+use wire::id::{Ino, SessionId};
+use wire::meta::WriteMode;
 use wire::net::BULK_BYTES;
+use wire::status::FsError;
 
 use super::inode::{Inode, State};
 use super::{Files, Room};
@@ -29,6 +35,8 @@ use crate::stuck::waiting_for;
 
 /// How often a thread that waits for the bricks checks whether the namespace still answers.
 const CHECK_EVERY: Duration = Duration::from_millis(200);
+/// The pause before a write goes to a full brick again.
+const FULL_PAUSE: Duration = Duration::from_secs(1);
 
 /// A piece to send, with the session of its lease and the layers of its file.
 type Due = ((SessionId, Stack), Piece);
@@ -87,6 +95,7 @@ impl Files {
         }
         if state.failures.count != failures {
             self.table.keep_failed(inode);
+            state.failures.last.iter().for_each(|error| self.note_loss(inode.ino, error));
         }
         if !state.guards.is_empty() && state.writeback.is_clean() {
             state.guards.clear();
@@ -95,6 +104,13 @@ impl Files {
             inode.changed.notify_waiters();
         }
         (result, due)
+    }
+
+    /// Informs the mount that a change of an inode is lost. The changes of a removed file are no loss.
+    pub(super) fn note_loss(&self, ino: Ino, error: &Error) {
+        if let Some(follow) = self.follow_loss.get().filter(|_| !error.is_gone()) {
+            follow(ino, error);
+        }
     }
 
     /// Drops a file's cached writes. Its handles report `error`.
@@ -176,19 +192,31 @@ impl Files {
                 inode.state().writeback.is_wanted(offset)
             })
             .await;
+        let (is_shared, is_backlogged) = {
+            let state = inode.state();
+            (state.writeback.lease.is(WriteMode::Shared), state.upkeep.is_backlogged)
+        };
         let outcome = match &result {
             Ok(Changed { holders, allocated_delta_bytes }) => Outcome::Acknowledged {
                 holders: holders.clone(),
                 allocated_delta_bytes: *allocated_delta_bytes,
             },
-            // Rule 2.
-            Err(Error::Deadline { .. }) if rpc.is_namespace_silent() && !rpc.is_stopping() => Outcome::Retry,
             Err(Error::SessionOver) => Outcome::Retry,
+            Err(_) if rpc.is_stopping() => Outcome::Failed,
+            // Rule 2.
+            Err(Error::Deadline { .. }) if !is_shared || rpc.is_namespace_silent() => Outcome::Retry,
+            // Rule 3.
+            Err(Error::Fs(FsError::NoSpace)) if is_backlogged => {
+                rpc.sleep_unless_stopping(FULL_PAUSE).await;
+                Outcome::Retry
+            }
             Err(_) => Outcome::Failed,
         };
         self.update(inode, |state| {
             state.version += 1;
             state.upkeep.acknowledged_bytes += if result.is_ok() { bytes } else { 0 };
+            let is_delayed = matches!(outcome, Outcome::Retry) && !matches!(result, Err(Error::SessionOver));
+            state.upkeep.delay = result.as_ref().err().filter(|_| is_delayed).cloned();
             if let (true, Err(error)) = (state.writeback.landed(offset, outcome), result) {
                 tracing::error!(inode = %inode.ino, offset, bytes, %error, "written data is lost; its writers will get an error");
                 rpc.metrics.lost(bytes);
@@ -295,9 +323,15 @@ impl Files {
                         "earlier writes of the file to reach the bricks; see its write-behind operation"
                             .to_owned()
                     });
-                    // Each flight has its own deadline, unless rule 2 keeps it.
                     let _ = timeout(CHECK_EVERY, changed).await;
-                    if Instant::now() >= retry.deadline() && self.rpc.is_namespace_silent() {
+                    if Instant::now() < retry.deadline() {
+                        continue;
+                    }
+                    // Overload extends the deadline of a flight, so only a flight's own failure counts.
+                    if let Some(delay) = inode.state().upkeep.delay.clone() {
+                        return Err(delay);
+                    }
+                    if self.rpc.is_namespace_silent() {
                         return Err(retry.give_up("the bricks", "the namespace does not answer"));
                     }
                 }
@@ -397,6 +431,7 @@ impl Files {
         }
         state.upkeep.window.add(room);
         state.upkeep.writer = Requester::current();
+        state.upkeep.is_backlogged = false;
     }
 }
 

@@ -1,6 +1,6 @@
-//! Keeps a dead chain with one replica from stalling the writes to other chains.
+//! Keeps a dead chain from stalling the writes to other chains.
 //!
-//! A file is *stalled* while such a chain within its size has no serving replica. The client learns that only some
+//! A file is *stalled* while a chain within its size has no serving replica. The client learns that only some
 //! seconds after the failure, when the file may have filled the window already. Both invariants are tested by
 //! `dead_scratch_chain_stalls_no_other_file`.
 //!
@@ -45,7 +45,7 @@ pub(super) struct StalledPart {
 
 /// A lost chain stalls nothing, because its requests fail at once.
 fn stalls(map: &ClusterMap, chain: ChainId) -> bool {
-    map.is_unreplicated(chain.pool()) && !map.is_served(chain) && !map.is_lost(chain)
+    !map.is_served(chain) && !map.is_lost(chain)
 }
 
 impl Files {
@@ -54,8 +54,7 @@ impl Files {
             return false;
         }
         let (map, layout) = (self.rpc.map(), state.stored.attr.layout);
-        map.is_unreplicated(layout.pool())
-            && layout.chains_of(&map, 0..state.size()).any(|chain| stalls(&map, chain))
+        layout.chains_of(&map, 0..state.size()).any(|chain| stalls(&map, chain))
     }
 
     /// Takes a stalled file's data out of the common accounts. Returns the bytes that the file needs of the window.
@@ -87,7 +86,7 @@ impl Files {
 
     /// Finds the files that a map stalls or releases.
     pub(super) fn follow_stalls(self: &Arc<Self>, map: &ClusterMap) {
-        let is_possible = map.has_pools() && map.chains.keys().any(|chain| stalls(map, *chain));
+        let is_possible = map.chains.keys().any(|chain| stalls(map, *chain));
         if self.window.stalled.is_possible.swap(is_possible, Ordering::Relaxed) || is_possible {
             self.table.active().iter().for_each(|inode| self.update(inode, |_| ()));
             self.committed.notify_waiters();
@@ -96,9 +95,6 @@ impl Files {
 
     /// Returns when the chain of a chunk stalls its file.
     pub(super) async fn until_stalled(&self, layout: &FileLayout, index: u64) {
-        if !self.rpc.map().is_unreplicated(layout.pool()) {
-            return std::future::pending().await;
-        }
         let is_stalled =
             |map: &Arc<ClusterMap>| layout.chain(map, index).is_some_and(|chain| stalls(map, chain));
         // The sender lives in `self`.

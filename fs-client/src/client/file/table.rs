@@ -8,7 +8,8 @@ use std::sync::{Arc, Mutex, Weak};
 
 use wire::id::Ino;
 
-use super::inode::Inode;
+use super::inode::{Inode, State};
+use crate::error::Error;
 use crate::locked;
 
 /// The most inodes that are kept for an unreported error.
@@ -79,6 +80,25 @@ impl Table {
             failed.truncate(MAX_FAILED - 1);
             failed.push_front(inode.clone());
         }
+    }
+
+    /// Returns the loss of a file's data that no handle has reported: once to the directory `dir` in which the file was
+    /// created, and once without a directory to the mount.
+    pub(crate) fn report_losses(&self, dir: Option<Ino>) -> Result<(), Error> {
+        let mut result = Ok(());
+        let failed = locked(&self.failed).clone();
+        for inode in failed {
+            let State { failures, created_in, .. } = &mut *inode.state();
+            let is_reported = match dir {
+                None => &mut failures.is_reported_to_mount,
+                Some(_) if dir == *created_in => &mut failures.is_reported_to_directory,
+                Some(_) => continue,
+            };
+            if !std::mem::replace(is_reported, true) && failures.is_unreported {
+                result = failures.last.clone().filter(|error| !error.is_gone()).map_or(result, Err);
+            }
+        }
+        result
     }
 
     pub(super) fn forget_reported(&self) {

@@ -40,6 +40,8 @@ pub(crate) trait Observer: Send + Sync {
     fn placed(self: Arc<Self>, ino: Ino, layout: FileLayout);
     /// The namespace has refused to create a file, or to store its inline data.
     fn not_stored(self: Arc<Self>, ino: Ino);
+    /// A delegated operation that has changed this inode is lost.
+    fn step_lost(&self, ino: Ino);
 }
 
 /// The namespace as the client sees it through its leases and delegations.

@@ -1,4 +1,5 @@
 //! The degraded read-only mode, for a namespace without a leader, as when two of its three servers are lost.
+//! A client has it only with [`ClientConfig::reads_stale`](crate::ClientConfig). Any other client waits for a leader.
 //!
 //! A remaining server cannot know whether the others are down or continue without it, so it never replies as a leader.
 //! It serves stale reads through separate requests, and so do bricks that have lost the namespace. They return the

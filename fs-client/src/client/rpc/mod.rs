@@ -185,7 +185,9 @@ impl Rpc {
         self.listener.get_or_init(|| listener);
         self.run_until_stopped(self.clone().keep_session());
         self.run_until_stopped(self.clone().keep_map());
-        self.run_until_stopped(self.clone().keep_looking_for_leaders());
+        if self.config.reads_stale {
+            self.run_until_stopped(self.clone().keep_looking_for_leaders());
+        }
         self.run_until_stopped(self.clone().keep_probing());
         self.run_until_stopped(self.clone().keep_closing_connections());
         self.run_until_stopped(self.clone().keep_cancelling());

@@ -157,6 +157,8 @@ impl Adapter {
         let (pages, lookups) =
             (Arc::new(PageCache::new(client.clone(), kernel.clone())), Arc::<Lookups>::default());
         let lent = Arc::new(Lent::new(client.clone(), root, pages.clone(), kernel.clone(), lookups.clone()));
+        let load = Arc::<Load>::default();
+        load.follow_losses(&client);
         Self {
             lent,
             pages,
@@ -177,7 +179,7 @@ impl Adapter {
             ending: watch::Sender::new(false),
             interrupts,
             handovers: handover_attributes::Requests::default(),
-            load: Arc::default(),
+            load,
             io_limits: Arc::default(),
         }
     }
@@ -352,7 +354,8 @@ impl Handler for Adapter {
         if must_end() {
             return None;
         }
-        let meter = Meter { tally, kind: Kind::Incidental, ino, started: std::time::Instant::now() };
+        let meter =
+            Meter { tally, kind: Kind::Incidental, ino, changed: None, started: std::time::Instant::now() };
         Some(Delay { runtime: self.client.runtime().clone(), until, must_end, meter })
     }
 
@@ -519,7 +522,7 @@ impl Adapter {
                     |client| async move { client.sync_dir(ino, &dir.seen_losses).await },
                 );
             }
-            O::SyncFs => self.spawn_nothing(reply, |client| async move { client.sync_all().await }),
+            O::SyncFs => self.spawn_nothing(reply, |client| async move { client.sync_mount().await }),
             O::FAllocate { handle, offset, len, mode } => {
                 self.fallocate((handle, request.uid), offset, len, mode, reply)
             }

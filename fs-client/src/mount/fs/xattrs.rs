@@ -16,6 +16,7 @@ use crate::client::CAPABILITIES;
 use crate::error::Error;
 use crate::mount::convert::answer_xattr;
 use crate::mount::kernel::Reply;
+use crate::mount::load::task_to_sync;
 use crate::mount::lookups::Caller;
 use crate::mount::{
     lock_attributes, quota_attributes, rollback_attribute, settings_attribute, trash, version_attribute,
@@ -23,6 +24,8 @@ use crate::mount::{
 
 /// Reading this attribute flushes the whole mount. It stands in for `syncfs`, which the kernel does not pass on.
 pub const SYNC_XATTR: &str = "trusted.brickyard.sync";
+/// [`SYNC_XATTR`] for every user.
+const USERS_SYNC_XATTR: &[u8] = b"system.brickyard.sync";
 /// The ID of the mount's cluster. The kernel checks no permission for `system.*`, so the answer needs no server.
 const CLUSTER_XATTR: &[u8] = b"system.brickyard.cluster";
 
@@ -118,6 +121,20 @@ impl Adapter {
         if attribute.starts_with(JOB_TOTALS_XATTR.as_bytes()) {
             return answer_xattr(reply, size, self.load.read_attribute(attribute, uid));
         }
+        if attribute == SYNC_XATTR.as_bytes() || attribute == USERS_SYNC_XATTR {
+            return self.spawn(reply, |client, reply| async move {
+                answer_xattr(reply, size, client.sync_mount().await.map(|()| Bytes::new()));
+            });
+        }
+        if let Some(task) = task_to_sync(attribute) {
+            let load = self.load.clone();
+            return self.spawn(reply, |client, reply| async move {
+                match load.sync(&client, task).await {
+                    Err(Error::Deadline { .. }) => reply.error(Errno::AGAIN),
+                    outcome => answer_xattr(reply, size, outcome),
+                }
+            });
+        }
         if is_foreign(attribute) {
             return reply.error(Errno::OPNOTSUPP);
         }
@@ -126,11 +143,6 @@ impl Adapter {
         }
         if attribute == version_attribute::NAME {
             return answer_xattr(reply, size, Ok(version_attribute::get(&self.client)));
-        }
-        if attribute == SYNC_XATTR.as_bytes() {
-            return self.spawn(reply, |client, reply| async move {
-                answer_xattr(reply, size, client.sync_all().await.map(|()| Bytes::new()));
-            });
         }
         if let Some(number) = attribute.strip_prefix(settings_attribute::PREFIX) {
             let number = number.to_vec();

@@ -6,6 +6,7 @@
 //! 3. A request is counted before its reply, so a job's totals are complete when its processes have ended (`tests`:
 //!    `top_names_the_job_that_creates_files`).
 
+mod changes;
 mod kinds;
 mod totals;
 
@@ -21,10 +22,12 @@ use wire::meta::load::{
 };
 use wire::status::FsError;
 
+use self::changes::Changes;
+pub(super) use self::changes::task_to_sync;
 pub(super) use self::totals::Task;
 use self::totals::Totals;
-use super::kernel::Request;
-use super::tally::{Counted, Meter, Tally};
+use super::kernel::{Operation, Request};
+use super::tally::{Counted, Kind, Meter, Tally};
 use super::workload;
 use crate::client::Client;
 use crate::error::Error;
@@ -59,6 +62,7 @@ struct Sums {
     /// Since the last report.
     inodes: HashMap<UsedInode, IoCounts>,
     totals: Totals,
+    changes: Changes,
 }
 
 impl Sums {
@@ -72,6 +76,7 @@ impl Sums {
         }
         if let Workload::Job { job, task } = consumer.workload {
             self.totals.add(Task { job, task }, counted.total);
+            self.changes.add(Task { job, task }, counted.changed);
         }
     }
 
@@ -100,6 +105,8 @@ pub(super) struct Load {
     /// The tallies that are in use or have counts. Locked last.
     tallies: Mutex<Vec<Arc<Tally>>>,
     sums: Mutex<Sums>,
+    /// The inodes that have lost a change since [`Load::settle`]. No other lock is taken under this one.
+    losses: Arc<Mutex<HashMap<Ino, Error>>>,
 }
 
 impl Load {
@@ -107,16 +114,20 @@ impl Load {
     pub(super) fn begin(&self, request: &Request<'_>, ino: Ino) -> Option<Meter> {
         let kind = kinds::of(&request.operation)?;
         let started = Instant::now();
-        let opener = kinds::cached_handle(&request.operation).and_then(|handle| {
-            self.openers.read().unwrap_or_else(PoisonError::into_inner).get(&handle).cloned()
-        });
-        if let Some((_, tally)) = opener {
-            return Some(Meter { tally, kind, ino, started });
+        let opener =
+            |handle| self.openers.read().unwrap_or_else(PoisonError::into_inner).get(&handle).cloned();
+        let changed = match request.operation {
+            Operation::CopyRange { to, .. } => opener(to).map(|(file, _)| file),
+            Operation::SetLock { .. } | Operation::LSeek { .. } => None,
+            _ => matches!(kind, Kind::Write { .. } | Kind::Create | Kind::Change).then_some(ino),
+        };
+        if let Some((_, tally)) = kinds::cached_handle(&request.operation).and_then(opener) {
+            return Some(Meter { tally, kind, ino, changed, started });
         }
         let key = ThreadKey { number: request.pid, uid: request.uid };
         Some(self.with_thread(key, started, workload::of, |thread| {
             let kind = thread.queries.record(request.node, &request.operation, kind);
-            Meter { tally: thread.tally.clone(), kind, ino, started }
+            Meter { tally: thread.tally.clone(), kind, ino, changed, started }
         }))
     }
 
@@ -185,7 +196,12 @@ impl Load {
         if uid != 0 && uid != rustix::process::geteuid().as_raw() {
             return Err(FsError::NotPermitted.into());
         }
-        self.collect().totals.read_attribute(name)
+        let mut sums = self.collect();
+        if let Some((task, true)) = totals::parse(name) {
+            // The task's next run must not get the loss of this one.
+            sums.changes.forget(task);
+        }
+        sums.totals.read_attribute(name)
     }
 
     /// The totals for a successor process.
@@ -207,7 +223,7 @@ impl Load {
                 locked(shard).retain(|_, thread| thread.classified.elapsed() < PID_UNUSED_FOR + REPORT_EVERY);
             }
             let interval = std::mem::replace(&mut since, Instant::now()).elapsed();
-            let report = self.collect().take_report(interval);
+            let report = self.settle(&client).take_report(interval);
             if let Some(report) = report {
                 client.report_load(report).await;
             }
@@ -219,7 +235,6 @@ impl Load {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::mount::tally::Kind;
 
     fn job(job: u64) -> Workload {
         Workload::Job { job, task: 1 }
@@ -228,7 +243,8 @@ mod tests {
     /// Counts a flush of a thread that is in `workload` at the time `now`.
     fn flush(load: &Load, key: ThreadKey, now: Instant, workload: Workload) {
         let tally = load.with_thread(key, now, |_| Some(workload), |thread| thread.tally.clone());
-        Meter { tally, kind: Kind::Flush, ino: Ino(5), started: Instant::now() }.finish(Some(0));
+        Meter { tally, kind: Kind::Flush, ino: Ino(5), changed: None, started: Instant::now() }
+            .finish(Some(0));
     }
 
     #[test]
@@ -268,7 +284,7 @@ mod tests {
         let consumer = Consumer { uid: 7, workload: job(1) };
         let mut sums = Sums::default();
         let mut report = |total: IoCounts| {
-            sums.add(&consumer, Counted { total, inodes: vec![(Ino(5), total)] });
+            sums.add(&consumer, Counted { total, inodes: vec![(Ino(5), total)], changed: Vec::new() });
             sums.take_report(Duration::from_secs(2))
         };
         let few = IoCounts { metadata_ops: 10, ..IoCounts::default() };

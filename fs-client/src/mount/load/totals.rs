@@ -21,6 +21,14 @@ pub(in crate::mount) struct Task {
     pub(super) task: u64,
 }
 
+impl Task {
+    /// Reads `JOB.TASK`.
+    pub(super) fn parse(text: &str) -> Option<Task> {
+        let (job, task) = text.split_once('.')?;
+        Some(Task { job: job.parse().ok()?, task: task.parse().ok()? })
+    }
+}
+
 #[derive(Debug)]
 struct Total {
     counts: IoCounts,
@@ -59,11 +67,10 @@ impl Totals {
 }
 
 /// The task in an attribute's name, and whether the name ends in `.forget`.
-fn parse(name: &[u8]) -> Option<(Task, bool)> {
+pub(super) fn parse(name: &[u8]) -> Option<(Task, bool)> {
     let rest = std::str::from_utf8(name).ok()?.strip_prefix(JOB_TOTALS_XATTR)?;
     let forgotten = rest.strip_suffix(".forget");
-    let (job, task) = forgotten.unwrap_or(rest).split_once('.')?;
-    Some((Task { job: job.parse().ok()?, task: task.parse().ok()? }, forgotten.is_some()))
+    Some((Task::parse(forgotten.unwrap_or(rest))?, forgotten.is_some()))
 }
 
 #[cfg(test)]

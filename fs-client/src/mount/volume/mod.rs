@@ -249,8 +249,10 @@ impl Volume {
     }
 
     /// Replaces the schedule. Only root may.
-    pub fn set_schedule(&self, schedule: Schedule) -> Result<(), VolumeError> {
-        self.whole()?.request(VolumeRequest::Schedule { volume: self.root.ino, schedule }).map(drop)
+    pub fn set_schedule(&self, schedule: Schedule, frees_early: bool) -> Result<(), VolumeError> {
+        let request =
+            VolumeRequest::Schedule { volume: self.root.ino, schedule, frees_early: frees_early.into() };
+        self.whole()?.request(request).map(drop)
     }
 
     /// Lists the snapshots, oldest first.

@@ -5,9 +5,10 @@ use wire::join::{MAX_HOST_BYTES, PublicKey};
 use wire::meta::{AuthorityText, ClusterReply, CredentialInfo, CredentialRequest};
 use wire::net::{Holder, Peer, Restrictions, Role};
 use wire::status::Status;
+use wire::version::Added;
 
 use crate::auth::Auth;
-use crate::auth::replicated::credentials;
+use crate::auth::replicated::{credentials, tokens};
 use crate::command::{NewToken, Op};
 use crate::store::keys;
 use crate::txn::load;
@@ -36,7 +37,18 @@ impl Auth {
                 self.issue(holder, peer.restrictions, &key, "").await.map(ClusterReply::Certificate)
             }
             CredentialRequest::MakeToken { hash, ttl_s, uses, restrictions } => {
-                self.create_token(NewToken { hash, role: Role::Client, ttl_s, uses }, restrictions).await
+                let token = NewToken { hash, role: Role::Client, ttl_s, uses, purpose: Default::default() };
+                self.create_token(token, restrictions).await
+            }
+            CredentialRequest::ListTokens(_) => {
+                self.ctx.log.read_barrier().await?;
+                let all = tokens::list(&*self.ctx.db, self.steady_now());
+                Ok(ClusterReply::Tokens(Added(all.map_err(|error| self.ctx.store_failed(&error))?)))
+            }
+            CredentialRequest::RevokeToken(hash) => {
+                self.ctx.propose(Op::RevokeToken(hash)).await?;
+                tracing::info!("revoked a join token");
+                Ok(ClusterReply::Done)
             }
         }
     }

@@ -1,6 +1,6 @@
 //! Admits a host that presents a [host token](wire::host_token), by creating the tokens for its roles.
 //!
-//! The state holds a host token like any other token. Only its hash tells it apart.
+//! The state holds a host token like any other token. Its hash decides what it admits.
 //!
 //! 1. The tokens for the roles expire with the host token (`expired_host_token_admits_in_no_role`).
 //! 2. A repeated request creates only the tokens that are missing (`host_takes_one_use_for_all_roles`).
@@ -8,6 +8,8 @@
 use wire::handshake::Role;
 use wire::host_token::HOST_ROLE;
 use wire::join::{JoinRejection, JoinRequest, TokenHash};
+use wire::meta::TokenPurpose;
+use wire::version::TOKEN_REVOCATION;
 
 use crate::auth::Auth;
 use crate::command::{NewToken, Op};
@@ -65,7 +67,11 @@ impl Auth {
             let whole_seconds = expires.secs - now.secs - i64::from(expires.nanos < now.nanos);
             let ttl_s = u32::try_from(whole_seconds).map_err(|_| JoinRejection::Expired)?;
             let uses = if role == Role::Brick { MAX_BRICK_SERVERS } else { 1 };
-            let create = Op::CreateToken { token: NewToken { hash, role, ttl_s, uses }, now };
+            let purpose = match self.ctx.map().version() {
+                TOKEN_REVOCATION.. => TokenPurpose::RoleOfHost(presented.hash).into(),
+                _ => Default::default(),
+            };
+            let create = Op::CreateToken { token: NewToken { hash, role, ttl_s, uses, purpose }, now };
             self.ctx.propose(create).await.map_err(|_| JoinRejection::Busy)?;
         }
         Ok(())

@@ -120,7 +120,7 @@ impl Sums {
 
     /// Counts an inode for its owner.
     pub fn add_inode(&mut self, inode: &Inode) {
-        add(self.users.entry(inode.uid.into()).or_default(), usage_of(inode));
+        add(self.users.entry(inode.account().number()).or_default(), usage_of(inode));
     }
 
     fn compare_users(&mut self, state: &dyn Read, report: &mut Report) -> Result<(), Error> {

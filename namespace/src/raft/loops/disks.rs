@@ -1,4 +1,4 @@
-//! Collects the disks of all servers on the leader, which rejects new files while one of them has no space.
+//! Collects the disks of all servers on the leader, which rejects new files unless a majority of them has space.
 //!
 //! A server that does not answer does not count. It stores nothing meanwhile.
 
@@ -37,9 +37,9 @@ async fn poll(servers: &Servers, raft: &RaftLog) {
         let is_exhausted = DiskSpace::of_voters(&servers.ctx.servers()) == DiskSpace::Exhausted;
         match (servers.ctx.set_out_of_space(is_exhausted), is_exhausted) {
             (false, true) => {
-                tracing::error!("a namespace server's disk is nearly full; new files are rejected")
+                tracing::error!("too few namespace servers have space on their disks; new files are rejected")
             }
-            (true, false) => tracing::info!("all namespace servers have space again"),
+            (true, false) => tracing::info!("enough namespace servers have space again"),
             _ => {}
         }
         tokio::time::sleep(POLL_EVERY).await;

@@ -1,4 +1,4 @@
-//! Deletes expired files from the trash, and the oldest files early if the cluster is nearly full.
+//! Deletes expired files from the trash, and the oldest files early if their rule allows that.
 //!
 //! The loop runs every `sweep`. It proposes one command of at most [`DISCARD_NAMES`] entries at a time, so that a large
 //! tree does not delay other requests.
@@ -6,9 +6,10 @@
 //! 1. A file stays in a trash for the retention time of its directory, and less than a day longer
 //!    (`trash_day_expires_after_its_retention`). The system clock decides, but a clock that has jumped ahead expires nothing
 //!    ([`WallClock`]; `clock_that_was_ahead_expires_nothing_early`).
-//! 2. When space is low, the oldest days of all trashes are deleted first, and no more than necessary
-//!    (`full_cluster_discards_the_oldest_trash`). Files that a snapshot may have stay, because deleting them frees nothing
-//!    (`low_space_leaves_trash_that_a_snapshot_has`). So do the files of pools that have space.
+//! 2. When space is low, only a trash whose rule says so loses files early (`full_cluster_keeps_the_trash`). The oldest
+//!    days of those trashes go first, and no more than necessary (`full_cluster_discards_the_oldest_trash`). Files that a
+//!    snapshot may have stay, because deleting them frees nothing (`low_space_leaves_trash_that_a_snapshot_has`). So do
+//!    the files of pools that have space.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -116,7 +117,12 @@ async fn pass(
     }
     let Shortfall { pools, bytes: short } =
         free_space::shortfall(&reclaim.ctx.map(), &reclaim.bricks.heartbeats().reports());
-    if short == 0 || left.is_empty() {
+    if short == 0 {
+        return Ok(());
+    }
+    let early = trash::freed_early(&*reclaim.ctx.db, &trashes)?;
+    left.retain(|day_dir| early.contains(&day_dir.of));
+    if left.is_empty() {
         return Ok(());
     }
     left.sort_by_key(|day_dir| (day_dir.day, day_dir.of, day_dir.ino));

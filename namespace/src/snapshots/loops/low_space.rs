@@ -5,6 +5,7 @@
 //! 2. The trash goes first: space must have been low for a grace. After a deletion, the loop waits until its space can
 //!    have returned (`low_space_deletes_scheduled_snapshots_and_those_for_jobs`).
 //! 3. A volume keeps its snapshots while the pool of its root's class has space.
+//! 4. A volume keeps its snapshots unless its schedule allows early deletion (`low_space_keeps_snapshots_by_default`).
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -71,7 +72,10 @@ async fn evict(ctx: &Arc<Context>, pools: BTreeSet<PoolId>, bytes: u64) -> Resul
 /// The snapshots that may be deleted, each with the most bytes that this frees.
 fn candidates(state: &dyn Read, pools: &BTreeSet<PoolId>) -> Result<Vec<(SnapshotRef, u64)>, Error> {
     let (mut candidates, classes) = (Vec::new(), classes::read(state)?);
-    for (volume, _) in volumes(state, Ino(0), MAX_VOLUMES)? {
+    for (volume, record) in volumes(state, Ino(0), MAX_VOLUMES)? {
+        if !*record.frees_early {
+            continue;
+        }
         match classes::of_dir(state, &classes, volume) {
             Ok(class) if pools.contains(&class.pool) => {}
             Ok(_) | Err(TxnError::Status(_)) => continue,

@@ -3,8 +3,8 @@
 //! The scheduler's master deletes such a snapshot when its job is over. The leader knows nothing of jobs, and limits
 //! what a user can keep under such a name without a job, or without a master.
 //!
-//! 1. One without a hold ends after [`JOB_SNAPSHOT_AGE_S`] (`snapshots_for_jobs_expire`), or when space is low
-//!    (`low_space_deletes_scheduled_snapshots_and_those_for_jobs`).
+//! 1. One without a hold ends after [`JOB_SNAPSHOT_AGE_S`] (`snapshots_for_jobs_expire`), or when space is low in a
+//!    volume that allows it (`low_space_deletes_scheduled_snapshots_and_those_for_jobs`).
 
 use wire::id::Ino;
 use wire::meta::Timestamp;

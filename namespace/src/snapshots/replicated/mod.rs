@@ -23,7 +23,9 @@ pub fn apply(txn: &mut Txn<'_>, request: &VolumeRequest) -> TxnResult<VolumeRepl
     match request {
         VolumeRequest::Create { dir } => volumes::create(txn, *dir),
         VolumeRequest::Remove { volume } => volumes::remove(txn, *volume),
-        VolumeRequest::Schedule { volume, schedule } => schedules::set(txn, *volume, schedule),
+        VolumeRequest::Schedule { volume, schedule, frees_early } => {
+            schedules::set(txn, *volume, schedule, **frees_early)
+        }
         VolumeRequest::Take(new) => lifecycle::take(txn, new),
         VolumeRequest::Delete(snapshot) => lifecycle::delete(txn, *snapshot),
         VolumeRequest::Hold(snapshot, tag) => lifecycle::hold(txn, *snapshot, tag),

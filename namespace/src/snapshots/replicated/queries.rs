@@ -61,6 +61,7 @@ pub(super) fn describe(
         path: path_of(state, root)?,
         is_ready: volume.unchecked_from.is_none(),
         schedule: volume.schedule(),
+        frees_early: volume.frees_early,
         snapshots: volume.snapshots,
         overdue_s: overdue_s(state, root, volume, now)?,
     })

@@ -21,7 +21,7 @@ use crate::store::{Read, keys};
 use crate::txn::{Txn, TxnResult};
 
 /// Replaces a schedule. A new period is due at once.
-pub fn set(txn: &mut Txn<'_>, root: Ino, schedule: &Schedule) -> TxnResult<VolumeReply> {
+pub fn set(txn: &mut Txn<'_>, root: Ino, schedule: &Schedule, frees_early: bool) -> TxnResult<VolumeReply> {
     let Some(volume) = volume(txn, root)? else { return Ok(VolumeRejection::NotVolume.into()) };
     if schedule.0.values().any(|keep| *keep == 0) {
         return Err(FsError::Invalid.into());
@@ -38,7 +38,7 @@ pub fn set(txn: &mut Txn<'_>, root: Ino, schedule: &Schedule) -> TxnResult<Volum
         .iter()
         .map(|(period, keep)| (*period, Rule { keep: *keep, due_s: due_s(period) }))
         .collect();
-    txn.put(keys::volume(root), &Volume { rules, ..volume })?;
+    txn.put(keys::volume(root), &Volume { rules, frees_early: frees_early.into(), ..volume })?;
     Ok(VolumeReply::Done)
 }
 

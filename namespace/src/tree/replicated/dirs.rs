@@ -149,6 +149,7 @@ pub fn new_inode(
         known_holes: Default::default(),
         epochs: Default::default(),
         overwrites: Default::default(),
+        quota: dir.quota,
         parent,
         next_cookie: FIRST_COOKIE,
         target: Bytes::new(),

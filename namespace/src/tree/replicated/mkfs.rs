@@ -65,6 +65,7 @@ pub(crate) fn create(
         known_holes: Default::default(),
         epochs: Default::default(),
         overwrites: Default::default(),
+        quota: Default::default(),
         parent: Ino::ROOT,
         next_cookie: FIRST_COOKIE,
         target: Bytes::new(),

@@ -72,6 +72,30 @@ pub fn list(state: &dyn Read, of: Option<Ino>) -> TxnResult<FsReply> {
     Ok(FsReply::Trashes(settings))
 }
 
+/// The directories whose trash may lose files early. The trash of a volume without a rule follows the rule above it.
+///
+/// # Errors
+/// The state cannot be read.
+pub fn freed_early(state: &dyn Read, trashes: &Trashes) -> Result<BTreeSet<Ino>, Error> {
+    let rule_of = |mut dir: Ino| -> Result<TrashRule, Error> {
+        for _ in 0..TRASH_DEPTH {
+            let rule = trashes.get(&dir).map_or(TrashRule::AsAbove, |trash| trash.rule);
+            match load::<Inode>(state, &keys::inode(dir))? {
+                Some(inode) if rule == TrashRule::AsAbove && dir != Ino::ROOT => dir = inode.parent,
+                _ => return Ok(rule),
+            }
+        }
+        Ok(TrashRule::AsAbove)
+    };
+    let mut early = BTreeSet::new();
+    for dir in trashes.keys() {
+        if matches!(rule_of(*dir)?, TrashRule::Keep { frees_early, .. } if *frees_early) {
+            early.insert(*dir);
+        }
+    }
+    Ok(early)
+}
+
 /// Whether a directory is the `.trash` of its parent.
 pub fn is_trash_dir(txn: &Txn<'_>, ino: Ino, parent: Ino) -> bool {
     txn.trashes.get(&parent).is_some_and(|trash| trash.home == ino)
@@ -453,7 +477,7 @@ fn path_components(
         dirs.push((at, dir));
         match txn.trashes.get(&at).map(|trash| trash.rule) {
             Some(TrashRule::Free) => return Ok(None),
-            Some(TrashRule::Keep { min_age_s, for_s }) => {
+            Some(TrashRule::Keep { min_age_s, for_s, .. }) => {
                 if txn.at.secs.saturating_sub(inode.btime.secs) < i64::from(min_age_s) {
                     return Ok(None);
                 }

@@ -8,6 +8,8 @@
 //!    flush of data that the bricks already have (`directory_quota_stops_growth`).
 //! 4. The ranges that `fallocate` has reserved count at once, until they are truncated or punched
 //!    (`reservation_counts_against_the_quota`).
+//! 5. An inode of a separate quota counts there, and not against its owner's own quota
+//!    (`separate_quota_replaces_that_of_the_user`).
 //!
 //! The client keeps a file from growing past a quota. [`wire::meta::FileState::is_full`] tells it when.
 
@@ -15,14 +17,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use wire::id::Ino;
-use wire::meta::{FileKind, FsReply, FsRequest, LeaseRequest, Limits, Quota, QuotaOf, Storage, Usage};
+use wire::meta::{
+    FileKind, FsReply, FsRequest, LeaseRequest, Limits, Quota, QuotaOf, SeparateQuota, Storage, Usage,
+};
 use wire::status::FsError;
+use wire::version::Added;
 
 use crate::command::inconsistency::Inconsistency;
 use crate::command::{Op, Outcome};
 use crate::error::Error;
 use crate::store::records::{BackLink, Inode, TreeUsage, UserUsage, decode};
-use crate::store::usage::Delta;
+use crate::store::usage::{Account, Delta};
 use crate::store::{Read, keys};
 use crate::tree::replicated::retired;
 use crate::txn::{PriorRecords, Txn, TxnResult, load};
@@ -36,7 +41,7 @@ const DETACHED: Ino = Ino(0);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Counted {
     pub(super) is_dir: bool,
-    pub(super) uid: u32,
+    pub(super) account: Account,
     bytes: u64,
     /// The directory of its newest entry.
     pub(super) parent: Option<Ino>,
@@ -46,7 +51,7 @@ impl Counted {
     pub(super) fn of(inode: &Inode, link: Option<BackLink>) -> Self {
         Self {
             is_dir: inode.kind == FileKind::Directory,
-            uid: inode.uid,
+            account: inode.account(),
             bytes: inode.charged_bytes(),
             parent: link.map(|link| link.parent),
         }
@@ -61,7 +66,7 @@ impl Counted {
 #[derive(Default)]
 struct TotalsBefore {
     trees: BTreeMap<Ino, Usage>,
-    users: BTreeMap<u32, Usage>,
+    users: BTreeMap<Account, Usage>,
 }
 
 /// Updates the totals for the current command, and rejects the command if it exceeds a quota.
@@ -101,7 +106,7 @@ fn is_subject_to_quota(request: &FsRequest) -> bool {
 
 fn apply_deltas(txn: &mut Txn<'_>) -> TxnResult<TotalsBefore> {
     let mut totals_before = TotalsBefore::default();
-    let mut users: BTreeMap<u32, Delta> = BTreeMap::new();
+    let mut users: BTreeMap<Account, Delta> = BTreeMap::new();
     let mut trees: BTreeMap<Ino, Delta> = BTreeMap::new();
     let mut moved: Vec<(Ino, Ino)> = Vec::new();
     let mut removed: Vec<Ino> = Vec::new();
@@ -113,7 +118,7 @@ fn apply_deltas(txn: &mut Txn<'_>) -> TxnResult<TotalsBefore> {
         for (counted, sign) in [(before, -1), (now, 1)] {
             let Some(counted) = counted else { continue };
             let delta = Delta::of(&counted.usage(), sign);
-            let sum = users.entry(counted.uid).or_default();
+            let sum = users.entry(counted.account).or_default();
             *sum = sum.plus(delta);
         }
         let is_dir = before.or(now).is_some_and(|counted| counted.is_dir);
@@ -153,11 +158,11 @@ fn apply_deltas(txn: &mut Txn<'_>) -> TxnResult<TotalsBefore> {
     for (ino, to) in moved {
         attach(txn, ino, to, &mut totals_before)?;
     }
-    for (uid, delta) in users {
+    for (account, delta) in users {
         if delta != Delta::default() {
-            let key = keys::user_usage(uid);
+            let key = account.key();
             let mut user: UserUsage = txn.load(&key)?.unwrap_or_default();
-            totals_before.users.insert(uid, user.usage);
+            totals_before.users.insert(account, user.usage);
             delta.apply_to(&mut user.usage);
             store_user(txn, key, &user)?;
         }
@@ -262,25 +267,32 @@ fn enforce_limits(txn: &Txn<'_>, totals_before: &TotalsBefore) -> TxnResult<()> 
             return Err(FsError::QuotaExceeded.into());
         }
     }
-    for (uid, before) in &totals_before.users {
-        let user: UserUsage = txn.load(&keys::user_usage(*uid))?.unwrap_or_default();
+    for (account, before) in &totals_before.users {
+        let user = in_force(txn, *account)?;
         let grows = user.usage.inodes() > before.inodes() || user.usage.bytes > before.bytes;
-        if grows && exceeds_limit(before, &user.usage, &limits_of(txn, *uid, &user)?) {
+        if grows && exceeds_limit(before, &user.usage, &user.limits) {
             return Err(FsError::QuotaExceeded.into());
         }
     }
     Ok(())
 }
 
-/// A user's own limits, or else the default limits for each user. Root has none.
-fn limits_of(state: &dyn Read, uid: u32, user: &UserUsage) -> Result<Limits, Error> {
-    if uid == 0 {
-        return Ok(Limits::NONE);
+/// The usage of an account, with its own limits or else the default ones of its quota. Root has none.
+fn in_force(state: &dyn Read, account: Account) -> Result<UserUsage, Error> {
+    let mut user: UserUsage = load(state, &account.key())?.unwrap_or_default();
+    if account.uid == 0 {
+        user.limits = Limits::NONE;
+    } else if user.limits == Limits::NONE {
+        user.limits =
+            load::<UserUsage>(state, &keys::default_quota(account.quota))?.unwrap_or_default().limits;
     }
-    if user.limits != Limits::NONE {
-        return Ok(user.limits);
-    }
-    Ok(load::<UserUsage>(state, &keys::default_quota())?.unwrap_or_default().limits)
+    Ok(user)
+}
+
+/// The usage and limits of a user in the quota that counts an inode, or the new inodes of a directory.
+fn in_force_at(state: &dyn Read, ino: Ino, uid: u32) -> Result<UserUsage, Error> {
+    let quota = load::<Inode>(state, &keys::inode(ino))?.map_or(0, |inode| *inode.quota);
+    in_force(state, Account { quota, uid })
 }
 
 /// Whether one of the quotas that apply to a file is used up.
@@ -288,8 +300,8 @@ fn limits_of(state: &dyn Read, uid: u32, user: &UserUsage) -> Result<Limits, Err
 /// # Errors
 /// The state cannot be read.
 pub fn is_full(state: &dyn Read, ino: Ino, uid: u32) -> Result<bool, Error> {
-    let user: UserUsage = load(state, &keys::user_usage(uid))?.unwrap_or_default();
-    if limits_of(state, uid, &user)?.is_reached(&user.usage) {
+    let user = in_force_at(state, ino, uid)?;
+    if user.limits.is_reached(&user.usage) {
         return Ok(true);
     }
     let mut is_full = false;
@@ -302,8 +314,7 @@ pub fn is_full(state: &dyn Read, ino: Ino, uid: u32) -> Result<bool, Error> {
 /// # Errors
 /// The state cannot be read.
 pub fn has_byte_quota(state: &dyn Read, ino: Ino, uid: u32) -> Result<bool, Error> {
-    let user: UserUsage = load(state, &keys::user_usage(uid))?.unwrap_or_default();
-    Ok(limits_of(state, uid, &user)?.bytes.is_some() || tightest_byte_quota(state, ino)?.is_some())
+    Ok(in_force_at(state, ino, uid)?.limits.bytes.is_some() || tightest_byte_quota(state, ino)?.is_some())
 }
 
 /// Whether a quota of these users or directories is so nearly used up that every create has to be checked. Clients can
@@ -319,21 +330,21 @@ pub fn is_near_quota(
         limits.is_reached(usage) || limits.files.is_some_and(is_near)
     };
     let mut is_near_quota = false;
-    for uid in users {
-        let user: UserUsage = load(state, &keys::user_usage(*uid))?.unwrap_or_default();
-        is_near_quota |= is_near(&limits_of(state, *uid, &user)?, &user.usage);
-    }
     for dir in dirs {
+        for uid in users {
+            let user = in_force_at(state, *dir, *uid)?;
+            is_near_quota |= is_near(&user.limits, &user.usage);
+        }
         limits_above(state, *dir, &mut |tree| is_near_quota |= is_near(&tree.limits, &tree.usage))?;
     }
     Ok(is_near_quota)
 }
 
-/// Whether any quota for users is set.
+/// Whether any user has a quota, apart from the separate ones.
 pub fn has_user_quotas(state: &dyn Read) -> Result<bool, Error> {
     let mut any = false;
     state.scan(b"Z", &keys::after(b"Z"), &mut |key, value| {
-        any = decode::<UserUsage>(key, value)?.limits != Limits::NONE;
+        any = subject_of(key).is_some() && decode::<UserUsage>(key, value)?.limits != Limits::NONE;
         Ok(if any { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
     })?;
     Ok(any)
@@ -392,21 +403,29 @@ pub fn set(txn: &mut Txn<'_>, of: QuotaOf, limits: Limits) -> TxnResult<FsReply>
         }
         // Root has no quota, so that it can always free space.
         QuotaOf::User(0) => return Err(FsError::Invalid.into()),
-        QuotaOf::User(_) | QuotaOf::EachUser => {
-            let key = key_of(of);
-            let user: UserUsage = txn.load(&key)?.unwrap_or_default();
-            store_user(txn, key, &UserUsage { limits, ..user })?;
+        QuotaOf::User(uid) => set_user_limits(txn, keys::user_usage(uid), limits)?,
+        QuotaOf::EachUser => set_user_limits(txn, keys::default_quota(0), limits)?,
+        QuotaOf::Separate(Added(SeparateQuota { number: 0, .. })) => return Err(FsError::Invalid.into()),
+        QuotaOf::Separate(Added(SeparateQuota { dir, number })) => {
+            let inode = txn.live_dir(dir)?;
+            txn.put_inode(dir, &Inode { quota: number.into(), ..inode })?;
+            set_user_limits(txn, keys::default_quota(number), limits)?;
         }
     }
     Ok(FsReply::Done)
 }
 
-fn key_of(of: QuotaOf) -> Vec<u8> {
-    match of {
-        QuotaOf::Dir(ino) => keys::tree_usage(ino),
-        QuotaOf::User(uid) => keys::user_usage(uid),
-        QuotaOf::EachUser => keys::default_quota(),
+fn set_user_limits(txn: &mut Txn<'_>, key: Vec<u8>, limits: Limits) -> TxnResult<()> {
+    let user: UserUsage = txn.load(&key)?.unwrap_or_default();
+    store_user(txn, key, &UserUsage { limits, ..user })
+}
+
+/// Whom a record of users' usage is about. `None` if it belongs to a separate quota.
+fn subject_of(key: &[u8]) -> Option<QuotaOf> {
+    if key == keys::default_quota(0) {
+        return Some(QuotaOf::EachUser);
     }
+    u32::try_from(keys::first(key)?).ok().map(QuotaOf::User)
 }
 
 /// The usage and limits of a directory or user. A user without limits of their own has the default limits.
@@ -423,13 +442,14 @@ pub fn get(state: &dyn Read, of: QuotaOf) -> TxnResult<Quota> {
             (tree.usage, tree.limits)
         }
         QuotaOf::User(uid) => {
-            let user: UserUsage = load(state, &keys::user_usage(uid))?.unwrap_or_default();
-            (user.usage, limits_of(state, uid, &user)?)
-        }
-        QuotaOf::EachUser => {
-            let user: UserUsage = load(state, &keys::default_quota())?.unwrap_or_default();
+            let user = in_force(state, Account::own(uid))?;
             (user.usage, user.limits)
         }
+        QuotaOf::EachUser => {
+            let user: UserUsage = load(state, &keys::default_quota(0))?.unwrap_or_default();
+            (user.usage, user.limits)
+        }
+        QuotaOf::Separate(_) => return Err(FsError::Invalid.into()),
     };
     Ok(Quota { of, path: None, usage, limits })
 }
@@ -446,11 +466,12 @@ pub fn list(state: &dyn Read, max: usize) -> TxnResult<Vec<Quota>> {
             return Ok(ControlFlow::Break(()));
         }
         let user: UserUsage = decode(key, value)?;
-        let of = match keys::first(key).map(u32::try_from) {
-            Some(Ok(uid)) => QuotaOf::User(uid),
-            _ => QuotaOf::EachUser,
-        };
-        quotas.push(Quota { of, path: None, usage: user.usage, limits: user.limits });
+        quotas.extend(subject_of(key).map(|of| Quota {
+            of,
+            path: None,
+            usage: user.usage,
+            limits: user.limits,
+        }));
         Ok(ControlFlow::Continue(()))
     })?;
     Ok(quotas)

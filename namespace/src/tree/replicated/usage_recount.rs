@@ -16,7 +16,7 @@ use wire::meta::{FileKind, Limits, Usage};
 use crate::command::inconsistency::{EntryLink, UsageCorrection};
 use crate::error::Error;
 use crate::store::records::{BackLink, Entry, Inode, Listed, TreeUsage, UserUsage, decode, encode};
-use crate::store::usage::Delta;
+use crate::store::usage::{Account, Delta};
 use crate::store::{Changes, Read, Write, keys};
 use crate::tree::replicated::usage::{Counted, MAX_DEPTH, forget, store_user};
 use crate::txn::{Txn, TxnResult, load};
@@ -140,9 +140,9 @@ pub fn differences(state: &dyn Read) -> Result<Changes, Error> {
     }
     compare(state, b"Y", others, &mut changes, |_, value| Ok(value == encode(&())?))?;
     let trees = tree_totals(&nodes);
-    let mut users: BTreeMap<u32, Usage> = BTreeMap::new();
+    let mut users: BTreeMap<Account, Usage> = BTreeMap::new();
     for node in nodes.values() {
-        Delta::of(&node.counted.usage(), 1).apply_to(users.entry(node.counted.uid).or_default());
+        Delta::of(&node.counted.usage(), 1).apply_to(users.entry(node.counted.account).or_default());
     }
     // Limits cannot be recounted, so they stay as they are.
     let mut expected = BTreeMap::new();
@@ -153,8 +153,8 @@ pub fn differences(state: &dyn Read) -> Result<Changes, Error> {
     }
     compare(state, b"G", expected, &mut changes, |_, _| Ok(true))?;
     let mut expected = BTreeMap::new();
-    for (uid, usage) in &users {
-        let key = keys::user_usage(*uid);
+    for (account, usage) in &users {
+        let key = account.key();
         let limits = load::<UserUsage>(state, &key)?.unwrap_or_default().limits;
         expected.insert(key, encode(&UserUsage { usage: *usage, limits })?);
     }

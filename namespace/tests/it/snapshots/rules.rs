@@ -346,7 +346,11 @@ fn other_users_leave_snapshots_to_the_owner() {
 #[test]
 fn names_and_counts_of_snapshots_are_limited() {
     let (mut world, volume) = World::with_volume();
-    let schedule = |text: &str| VolumeRequest::Schedule { volume, schedule: text.parse().unwrap() };
+    let schedule = |text: &str| VolumeRequest::Schedule {
+        volume,
+        schedule: text.parse().unwrap(),
+        frees_early: false.into(),
+    };
     assert_eq!(world.manage(schedule("hourly=254")), VolumeReply::Done);
     let first = world.snapshot(volume, "first");
     for (text, rejection) in [
@@ -431,7 +435,11 @@ fn holds_keep_a_snapshot() {
 fn schedule_takes_one_snapshot_an_interval_and_keeps_the_newest() {
     const HOUR: i64 = 3600;
     let (mut world, volume) = World::with_volume();
-    world.manage(VolumeRequest::Schedule { volume, schedule: "hourly=2,daily=1".parse().unwrap() });
+    world.manage(VolumeRequest::Schedule {
+        volume,
+        schedule: "hourly=2,daily=1".parse().unwrap(),
+        frees_early: false.into(),
+    });
     let at = |world: &mut World, secs| {
         world.now = secs;
         for _ in 0..2 {
@@ -464,7 +472,11 @@ fn schedule_waits_for_the_run_of_a_mirror() {
         let new = NewSnapshot { uid, hold: Some(tag.clone()), ..manual(volume, &uid.to_string()) };
         taken(volume, world.fs(manage(VolumeRequest::Take(new))))
     });
-    world.manage(VolumeRequest::Schedule { volume, schedule: "daily=2".parse().unwrap() });
+    world.manage(VolumeRequest::Schedule {
+        volume,
+        schedule: "daily=2".parse().unwrap(),
+        frees_early: false.into(),
+    });
     world.now += 1000;
     let take_due = |world: &mut World| {
         world.op(Op::Snapshots(Added(SnapshotOp::TakeDue(volume)))).unwrap();
@@ -601,7 +613,11 @@ fn scheduled_snapshots_keep_the_map_small() {
     let (mut world, first) = World::with_volume();
     let volumes = [first, world.make_volume(ROOT, "w"), world.make_volume(ROOT, "x")];
     for volume in volumes {
-        world.manage(VolumeRequest::Schedule { volume, schedule: "minutely=1,hourly=9".parse().unwrap() });
+        world.manage(VolumeRequest::Schedule {
+            volume,
+            schedule: "minutely=1,hourly=9".parse().unwrap(),
+            frees_early: false.into(),
+        });
     }
     for hour in 1..6 {
         world.now = hour * 3600;

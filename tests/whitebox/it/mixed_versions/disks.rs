@@ -12,12 +12,12 @@ use namespace::store::{Read, keys};
 use super::network::has_newer_value;
 
 // The formats that the last release writes.
-const NAMESPACE_DIRECTORY: u64 = 2;
+const NAMESPACE_DIRECTORY: u64 = 3;
 const RAFT_LOG: u32 = 1;
-const RECORD: u8 = 2;
-const MAP_RECORD: u8 = 6;
+const RECORD: u8 = 3;
+const MAP_RECORD: u8 = 7;
 const BRICK_DIRECTORY: u64 = 3;
-const SAVED_MAP: u32 = 5;
+const SAVED_MAP: u32 = 6;
 
 fn format_of_json(file: &Path) -> Result<u64> {
     let identity: serde_json::Value = serde_json::from_slice(&fs::read(file)?)?;

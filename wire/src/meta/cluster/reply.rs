@@ -145,4 +145,6 @@ pub enum ClusterReply {
     Pools(Added<4, super::PoolReply>),
     /// The load of the cluster.
     Load(Added<5, Box<crate::meta::load::ClusterLoad>>),
+    /// The join tokens.
+    Tokens(Added<6, Vec<crate::meta::TokenInfo>>),
 }

@@ -117,6 +117,8 @@ pub enum ClusterRequest {
         ttl_s: u32,
         /// How often it may be used.
         uses: u32,
+        /// What it admits.
+        purpose: crate::version::Since<6, crate::meta::TokenPurpose>,
     },
     /// Assigns an id to a new brick and adds it to the map. The brick joins chains once it has registered and there are
     /// enough bricks. -> `Added`

@@ -52,10 +52,14 @@ pub enum DiskSpace {
 }
 
 impl DiskSpace {
-    /// The space of the voter that has the least. All of them store the same state.
+    /// The space that a majority of the voters has. The others may drop out, as if they were switched off. If fewer
+    /// than a majority have reported, it is the least space among those.
     pub fn of_voters(servers: &[ServerInfo]) -> DiskSpace {
         let voters = servers.iter().filter(|server| server.votes);
-        voters.filter_map(|server| *server.disk).map(|disk| disk.space()).max().unwrap_or(DiskSpace::Ample)
+        let majority = voters.clone().count() / 2 + 1;
+        let mut spaces: Vec<_> = voters.filter_map(|server| *server.disk).map(|disk| disk.space()).collect();
+        spaces.sort();
+        spaces.into_iter().take(majority).max().unwrap_or(DiskSpace::Ample)
     }
 }
 
@@ -142,6 +146,31 @@ impl std::fmt::Debug for AuthorityText {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_majority_of_the_voters_decides() {
+        let of = |free_gib: &[Option<u64>]| {
+            let disk =
+                |gib| ServerDisk { total_bytes: 100 << 30, free_bytes: gib << 30, ..ServerDisk::default() };
+            let server = |free: &Option<u64>| ServerInfo {
+                id: 1,
+                endpoint: Endpoint::Memory(1),
+                votes: true,
+                leads: false,
+                last_log_index: None,
+                down: None,
+                disk: Since(free.map(disk)),
+            };
+            DiskSpace::of_voters(&free_gib.iter().map(server).collect::<Vec<_>>())
+        };
+        let [ample, low, full] = [50, 5, 1].map(Some);
+        assert_eq!(of(&[full, ample, ample]), DiskSpace::Ample);
+        assert_eq!(of(&[ample, full, low]), DiskSpace::Low);
+        assert_eq!(of(&[full, ample, ample, full, ample]), DiskSpace::Ample);
+        for needed in [&[full][..], &[ample, full], &[full, ample, full], &[ample, None, full]] {
+            assert_eq!(of(needed), DiskSpace::Exhausted, "{needed:?}");
+        }
+    }
 
     #[test]
     fn thresholds_of_space_follow_the_size_of_the_disk() {

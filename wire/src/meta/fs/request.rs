@@ -628,6 +628,7 @@ impl FsRequest {
             Grant(request) => Some(request.0.ino),
             List(list) => Some(list.dir),
             GetQuota(QuotaOf::Dir(ino)) | SetQuota { of: QuotaOf::Dir(ino), .. } => Some(*ino),
+            SetQuota { of: QuotaOf::Separate(quota), .. } => Some(quota.0.dir),
             ListTrashes { of } => *of,
             _ => None,
         }

@@ -51,7 +51,7 @@ pub enum SnapshotKind {
     Manual,
     /// The release of its last hold deletes it.
     Temporary,
-    /// The volume's schedule has taken it, and deletes it when it has enough newer ones or space is low.
+    /// The volume's schedule has taken it, and deletes it when it has enough newer ones.
     Scheduled(Period),
 }
 
@@ -108,6 +108,8 @@ pub struct VolumeInfo {
     pub is_ready: bool,
     /// Its schedule.
     pub schedule: Schedule,
+    /// Its oldest snapshots of the schedule and of jobs are deleted while the cluster is nearly full.
+    pub frees_early: crate::version::Since<6, bool>,
     /// The number of its snapshots.
     pub snapshots: u32,
     /// For how long a scheduled snapshot has been due, in seconds.

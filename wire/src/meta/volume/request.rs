@@ -47,6 +47,8 @@ pub enum VolumeRequest {
         volume: Ino,
         /// The new schedule.
         schedule: Schedule,
+        /// See [`VolumeInfo::frees_early`].
+        frees_early: crate::version::Since<6, bool>,
     },
     /// Takes a snapshot. The leader first recalls all write leases and delegations in the volume, including the
     /// caller's. -> `Snapshot`

@@ -196,7 +196,11 @@ impl Namespace {
     /// Records the loss of a step that a program saw succeed. Other clients changed the directory after the session
     /// ended.
     fn could_not(&self, step: Option<&DelegatedStep>, error: &Error) {
-        self.delegations.losses.note(step.iter().flat_map(|step| step.op.inodes()));
+        let inodes = || step.iter().flat_map(|step| step.op.inodes());
+        self.delegations.losses.note(inodes());
+        if let Some(observer) = self.observer() {
+            inodes().for_each(|ino| observer.step_lost(ino));
+        }
         if let Some(DelegatedStep { op: DelegatedOp::Write { ino, data: content, .. }, .. }) = step {
             return self.could_not_write(*ino, content.len(), error);
         }
