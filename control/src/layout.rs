@@ -91,13 +91,13 @@ mod tests {
 
     #[test]
     fn the_stock_settings_are_valid_at_each_cluster_version() {
-        for cluster_version in [3, 4, 5] {
+        for cluster_version in 3..=files::version::PROGRAM {
             let dir = tempfile::tempdir().unwrap();
             files::version::simulate(dir.path(), cluster_version).unwrap();
             init(dir.path()).unwrap();
             let in_force = plan::config::settings::InForce::load(&Layout::new(dir.path())).unwrap();
             assert!(in_force.mistake.is_none(), "{:?}", in_force.mistake);
-            assert_eq!(in_force.settings.policy.find_gpus, cluster_version == 5);
+            assert_eq!(in_force.settings.policy.find_gpus, cluster_version >= 5);
         }
     }
 

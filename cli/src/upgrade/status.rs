@@ -68,7 +68,12 @@ fn next_step(versions: &Versions, listing: &Listing) -> String {
     let then = if is_finalized { "." } else { ", and then run: brickyard upgrade finalize" };
     // After the finalization, only a daemon can still run an older program.
     let count = processes.iter().filter(|entry| !is_finalized || entry.kind == Kind::Daemon).count();
-    if versions::has_old_leader(versions) {
+    // After an offline upgrade the cluster version is low too, but no older process runs.
+    if let Err(obstacle) = too_old::check_version(listing.cluster)
+        && processes.iter().any(|entry| entry.version.is_some())
+    {
+        format!("Older programs still run, but {obstacle}.")
+    } else if versions::has_old_leader(versions) {
         "Upgrade the namespace servers first. The versions of mounts are known once the leader is upgraded."
             .to_owned()
     } else if count > 0 {
@@ -99,5 +104,20 @@ mod tests {
         assert!(note(false, Some(3)).is_some());
         assert_eq!(note(false, Some(PROTOCOL_VERSION)), None);
         assert_eq!(note(true, Some(3)), None);
+    }
+
+    #[test]
+    fn only_a_cluster_of_the_previous_release_gets_a_rolling_upgrade() {
+        let advice = |cluster, version| {
+            let process = Process::Brick { id: BrickId(2), host: "disk2".into(), alive: true };
+            let versions =
+                Versions { cluster, processes: vec![ProcessVersion { process, version: Some(version) }] };
+            let entries = versions.processes.iter().map(Entry::of_filesystem).collect();
+            next_step(&versions, &Listing { cluster, entries, root: None })
+        };
+        let previous = files::version::PREVIOUS;
+        assert!(advice(previous, previous).starts_with("Upgrade 1 more process"));
+        assert!(advice(previous - 1, previous).contains("Offline upgrade"));
+        assert!(advice(previous - 1, PROTOCOL_VERSION).ends_with("brickyard upgrade finalize"));
     }
 }

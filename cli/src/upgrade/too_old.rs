@@ -8,13 +8,12 @@ use files::version::PREVIOUS;
 use plan::{Delivery, Queue};
 use vm::state::{Machines, Phase, Run};
 
-/// The advice for a cluster of release 0.2.0.
-pub const OFFLINE: &str =
-    "upgrade to 0.3.0 and finalize that first, or follow \"Offline upgrade\" in docs/admin/upgrades.md";
+/// The advice for a cluster that is older than the previous release.
+pub const OFFLINE: &str = "upgrade to each release up to 0.4.0 and finalize it, or follow \"Offline upgrade\" in docs/admin/upgrades.md";
 /// The most jobs or VMs that a message names.
 const NAMED_MAX: usize = 10;
 
-/// Refuses a cluster in which programs of release 0.2.0 may run.
+/// Refuses a cluster in which programs from before the previous release may run.
 pub fn check_version(cluster: u16) -> Result<()> {
     ensure!(
         cluster >= PREVIOUS,
@@ -36,8 +35,7 @@ fn check_jobs(queue: &Queue) -> Result<()> {
     jobs.dedup();
     ensure!(
         jobs.is_empty(),
-        "these jobs have started below cluster version {PREVIOUS}, and an upgrade can end them: {}. Wait for them, or \
-         delete them",
+        "these jobs have started below cluster version 4, and an upgrade can end them: {}. Wait for them, or delete them",
         list(&jobs)
     );
     Ok(())
@@ -73,9 +71,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cluster_below_version_4_is_sent_to_the_offline_upgrade() {
-        assert!(check_version(3).unwrap_err().to_string().contains("Offline upgrade"));
-        check_version(4).unwrap();
+    fn a_cluster_below_the_previous_release_is_sent_to_the_offline_upgrade() {
+        let previous = wire::version::release_of(PREVIOUS).unwrap();
+        for version in 3..PREVIOUS {
+            let error = check_version(version).unwrap_err().to_string();
+            assert!(error.contains("Offline upgrade") && error.contains(previous), "{error}");
+        }
+        check_version(PREVIOUS).unwrap();
     }
 
     #[test]

@@ -22,6 +22,8 @@ use super::intake::{is_open, verdict};
 
 /// The longest wait for the requests without a proof. A flood of new ones must not keep proofs optional.
 const UNPROVEN_TAKEN_FOR: Duration = Duration::from_secs(600);
+/// The cluster version whose format is the newest that a release has written to `incoming`.
+const LAST_FORMAT_IN_INCOMING: u16 = 4;
 
 impl Master {
     /// The part of rules 1 and 3 that belongs to the start of a term.
@@ -99,8 +101,7 @@ impl Master {
             return Err(refuse("its number is out of bounds".into()));
         }
         let new = self.judge(id, &request.file, &path)?;
-        if submission::is_newer_than(&request.file, files::version::PREVIOUS)
-            || new.needs_format_5().is_some()
+        if submission::is_newer_than(&request.file, LAST_FORMAT_IN_INCOMING) || new.needs_format_5().is_some()
         {
             return Err(refuse("a submission of this release belongs into its claim".into()));
         }

@@ -2,7 +2,7 @@
 //!
 //! Supervisors are played here (a run is a counter), users and time by a seeded generator; everything else is the code that
 //! serves. The master also takes steps between two acts of the agent, and declares the host down while it works. A power
-//! failure damages the unsynced files of the spool. Every second cluster begins at version 4, and is finalized on the way.
+//! failure damages the unsynced files of the spool. Every second cluster begins at version 4 or 5, and is finalized on the way.
 //! Some jobs are Slurm's, and some depend on the outcome of others.
 //!
 //! First anything may crash; then all is healed, and everything accepted must come to an end. A failure prints its seed;
@@ -265,8 +265,8 @@ impl World {
         let root = dir.path().join("root");
         std::fs::create_dir(&root).unwrap();
         // An older kernel has no extended attributes there, and the cluster then begins at the newest version.
-        let _unsupported_is_fine =
-            seed.is_multiple_of(2).then(|| version::simulate(&root, version::PREVIOUS));
+        let older = if seed.is_multiple_of(4) { version::SCHEDULER_5 - 1 } else { version::PREVIOUS };
+        let _unsupported_is_fine = seed.is_multiple_of(2).then(|| version::simulate(&root, older));
         crate::init(&root).unwrap();
         let layout = Layout::new(&root);
         World {

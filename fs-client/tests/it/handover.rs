@@ -1,4 +1,4 @@
-//! A successor builds its tables from the state that a mount of 0.3.0 has sent (`tests/released/README.md`).
+//! A successor builds its tables from the state that a mount of a release has sent (`tests/released/README.md`).
 
 use std::fs::File;
 use std::io::{IoSlice, Write};
@@ -15,10 +15,7 @@ use wire::id::{MapEpoch, NodeId};
 
 use crate::cluster::{Cluster, NAMESPACE};
 
-const MESSAGES: &str = include_str!("../../../tests/released/0.3.0/handover.json");
-const ATTACHED: &[u8] = include_bytes!("../../../tests/released/0.3.0/handover.bin");
-
-/// Sends a message as 0.3.0 does. Each descriptor is `/dev/null`, because a successor uses none before it takes over.
+/// Sends a message as the releases do. Each descriptor is `/dev/null`, because a successor uses none before it takes over.
 fn send(mut socket: &UnixStream, message: &Value, attached: &[u8], descriptors: usize) {
     let json = message.to_string();
     for length in [json.len(), attached.len(), descriptors] {
@@ -38,7 +35,18 @@ fn send(mut socket: &UnixStream, message: &Value, attached: &[u8], descriptors: 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_state_of_0_3_0_is_restored() {
-    let mut released: Value = serde_json::from_str(MESSAGES).unwrap();
+    let messages = include_str!("../../../tests/released/0.3.0/handover.json");
+    restore(messages, include_bytes!("../../../tests/released/0.3.0/handover.bin")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_state_of_0_4_0_is_restored() {
+    let messages = include_str!("../../../tests/released/0.4.0/handover.json");
+    restore(messages, include_bytes!("../../../tests/released/0.4.0/handover.bin")).await;
+}
+
+async fn restore(messages: &str, attached: &[u8]) {
+    let mut released: Value = serde_json::from_str(messages).unwrap();
     let cluster = Cluster::start().await;
     released["offer"]["servers"] = json!([NAMESPACE]);
     let epoch = MapEpoch::deserialize(&released["state"]["adapter"]["client"]["rpc"]["map"]).unwrap();
@@ -52,7 +60,7 @@ async fn the_state_of_0_3_0_is_restored() {
         Predecessor::new(new)?.prepare(config, net, &MountConfig::default())
     });
     send(&old, &released["offer"], &[], 0);
-    send(&old, &released["state"], ATTACHED, usize::deserialize(&released["descriptors"]).unwrap());
+    send(&old, &released["state"], attached, usize::deserialize(&released["descriptors"]).unwrap());
 
     let mut successor = prepared.await.unwrap().unwrap();
     assert_eq!(Vec::from_iter(successor.take_descriptors().into_keys()), ["metrics", "parent"]);

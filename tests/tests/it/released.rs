@@ -26,9 +26,18 @@ struct Release {
     day: &'static str,
 }
 
+impl Release {
+    /// What a run reports that adds one file to a backup of the release. It scans for the entries that a mount hid from
+    /// a release before 0.4.0.
+    fn report_of_next_backup(&self) -> Value {
+        json!({ "scanned": self.cluster_version < V0_4_0.cluster_version, "copied": 1, "failed": 0 })
+    }
+}
+
 const V0_1_0: Release = Release { version: "0.1.0", cluster_version: 3, day: "2026-12-30" };
 const V0_2_0: Release = Release { version: "0.2.0", cluster_version: 3, day: "2026-12-31" };
 const V0_3_0: Release = Release { version: "0.3.0", cluster_version: 4, day: "2027-01-02" };
+const V0_4_0: Release = Release { version: "0.4.0", cluster_version: 5, day: "2027-01-04" };
 
 /// The host `node1`, on which the archives of one release are unpacked.
 struct Node {
@@ -295,10 +304,68 @@ fn the_one_machine_cluster_of_0_3_0_opens_whole() -> Result<()> {
     run_held_jobs_of_sbatch(&node)?;
     verify_additions_of_0_2_0(&node)?;
     verify_backup(&node, ["2027-01-02T12:05:21Z", "2027-01-02T12:05:25Z"])?;
-    verify_backup_of_snapshot(&node)?;
+    verify_backup_of_snapshot(&node, "2027-01-02T12:05:26Z", "backup-20270102T120526Z-b88d7311")?;
     node.verify_layers()?;
     node.change_layers()?;
     close_one_machine(&node, up)
+}
+
+#[test]
+fn the_one_machine_cluster_of_0_4_0_opens_whole() -> Result<()> {
+    let node = Node::new(V0_4_0)?;
+    let up = open_one_machine(&node)?;
+    verify_additions_of_0_4_0(&node)?;
+    run_held_jobs_of_sbatch(&node)?;
+    verify_additions_of_0_2_0(&node)?;
+    verify_backup(&node, ["2027-01-04T22:30:35Z", "2027-01-04T22:30:38Z"])?;
+    verify_backup_of_snapshot(&node, "2027-01-04T22:30:39Z", "backup-20270104T223039Z-cd390acc")?;
+    node.verify_layers()?;
+    node.change_layers()?;
+    close_one_machine(&node, up)
+}
+
+/// Verifies what the one-machine clusters have since 0.4.0, and runs job 7.
+fn verify_additions_of_0_4_0(node: &Node) -> Result<()> {
+    node.expect("brickyard sacct -nP -j 6 -o jobid,exitcode | grep '^6\\.[0-9]'", "6.0|0:0\n6.1|3:0")?;
+    node.expect("brickyard squeue -h -j 7 -o '%q %t %r'", "urgent PD JobHeldUser")?;
+    node.shell("brickyard scontrol release 7")?;
+    eventually(|| node.expect("brickyard sacct -nXP -j 7 -o state,qos", "COMPLETED|urgent"))?;
+    node.expect("cat jobs/urgent", "urgent")?;
+    node.expect_json(
+        "io list --data /srv/brickyard",
+        &json!({ "limits": [{ "uid": 1234, "operations": 500 }] }),
+    )?;
+    node.expect("cat history/snapper/.snapshots/1/info", "stored")
+}
+
+/// Release 0.2.0 kept submissions, assignments and reports in files of their own.
+#[test]
+fn a_master_takes_over_the_control_directory_of_0_2_0() -> Result<()> {
+    let node = Node::new(Release { day: "2027-01-05", ..V0_2_0 })?;
+    let root = "/srv/brickyard/.cluster";
+    let expect = |line: &str, expected| {
+        node.expect(&format!("cd {root}; export BRICKYARD_ROOT={root}; {line}"), expected)
+    };
+    let files = "find jobs/incoming assign/node1 reports -type f -printf '%p\\n' | sort";
+    let ends = |job| format!("brickyard qacct -j {job} | awk '$1 == \"exit_status\" {{ print $2 }}'");
+    node.unpack("control-directory", "/srv/brickyard")?;
+    expect(files, "TODO")?;
+
+    let master = node.spawn(&format!("master --root {root}"))?;
+    eventually(|| {
+        expect(&ends(1), "7")?;
+        expect("brickyard qstat | awk 'NR > 2 { print $1, $3, $5 }'", "2 assigned r\n3 waiting qw")?;
+        expect("test -e master/require-proofs", "")?;
+        expect(files, "TODO")
+    })?;
+
+    // The host has lost job 2, which may run again.
+    expect("touch ../go", "")?;
+    let agent = node.spawn(&format!("agent --root {root} --spool /srv/spool --slots 2"))?;
+    eventually(|| expect("brickyard qstat", ""))?;
+    expect("cat ../assigned.o2 ../waiting.o3", "began\nbegan\nended\nran hello")?;
+    expect(&format!("{} | tail -1; {}; {}", ends(2), ends(3), ends(1)), "0\n0\n7")?;
+    stop(&mut [agent, master])
 }
 
 /// Job 4 is a held array, and job 5 waits for its success.
@@ -339,7 +406,7 @@ fn verify_additions_of_0_2_0(node: &Node) -> Result<()> {
     Ok(())
 }
 
-/// Adds a version to the release's backup, and restores all three. The backup's cluster must be running.
+/// Adds versions to the release's backup, and restores the old and the new ones. The backup's cluster must be running.
 fn verify_backup(node: &Node, [first, second]: [&str; 2]) -> Result<()> {
     node.unpack("backup", BACKUP)?;
     node.expect_json(&format!("restore {BACKUP} --list"), &json!({ "versions": [first, second] }))?;
@@ -356,28 +423,32 @@ fn verify_backup(node: &Node, [first, second]: [&str; 2]) -> Result<()> {
     };
     verify_released_versions()?;
 
-    // The run scans for entries that a mount hid from the release. It keeps the released copies, and adds `written`.
-    let report = json!({ "scanned": true, "copied": 1, "failed": 0 });
-    node.expect_json(&format!("backup /mnt/brickyard/tree {BACKUP} --data /srv/brickyard"), &report)?;
+    // The run keeps the released copies, and adds `written`.
+    let backup = format!("backup /mnt/brickyard/tree {BACKUP} --data /srv/brickyard");
+    node.expect_json(&backup, &node.release.report_of_next_backup())?;
     verify_version("", "written:new")?;
+
+    // The released copies get their checksums, also in the first version.
+    node.expect_json(&format!("{backup} --full"), &json!({ "copied": 0, "damaged": 0, "failed": 0 }))?;
+    node.expect_json(&format!("restore {BACKUP} /srv/checked --at {first}"), &json!({ "unchecked": 0 }))?;
     verify_released_versions()
 }
 
 /// Continues a backup from the snapshot that the release has left in the volume `saved`, and restores both versions.
-fn verify_backup_of_snapshot(node: &Node) -> Result<()> {
+fn verify_backup_of_snapshot(node: &Node, version: &str, snapshot: &str) -> Result<()> {
     let backup = "/srv/brickyard/backup-of-snapshot";
     let restore = |at: &str| {
         format!("rm -rf /srv/f; brickyard restore {backup} /srv/f {at} >/dev/null; cd /srv/f; grep -H '' *")
     };
     node.unpack("backup-of-snapshot", backup)?;
     node.expect(&restore(""), "f:one")?;
-    node.expect("ls saved/.snapshots", "backup-20270102T120526Z-b88d7311")?;
+    node.expect("ls saved/.snapshots", snapshot)?;
 
     node.shell("echo two >saved/g")?;
-    let report = json!({ "scanned": true, "copied": 1, "failed": 0 });
+    let report = node.release.report_of_next_backup();
     node.expect_json(&format!("backup /mnt/brickyard/saved {backup} --data /srv/brickyard"), &report)?;
     node.expect(&restore(""), "f:one\ng:two")?;
-    node.expect(&restore("--at 2027-01-02T12:05:26Z"), "f:one")
+    node.expect(&restore(&format!("--at {version}")), "f:one")
 }
 
 /// The processes of a cluster with three namespace servers.
@@ -461,23 +532,34 @@ fn the_three_member_cluster_of_0_2_0_opens_whole() -> Result<()> {
 }
 
 #[test]
-fn the_three_member_cluster_of_0_3_0_opens_whole_and_exports_the_released_metrics() -> Result<()> {
+fn the_three_member_cluster_of_0_3_0_opens_whole() -> Result<()> {
     let node = Node::new(V0_3_0)?;
-    let mut cluster = open_three_members(&node)?;
+    verify_three_members_with_layers(&node, open_three_members(&node)?)
+}
+
+#[test]
+fn the_three_member_cluster_of_0_4_0_opens_whole_and_exports_the_released_metrics() -> Result<()> {
+    let node = Node::new(V0_4_0)?;
+    let cluster = open_three_members(&node)?;
+    verify_metric_names(&node)?;
+    verify_three_members_with_layers(&node, cluster)
+}
+
+/// Verifies what the three-member clusters have since 0.3.0, and stops the cluster.
+fn verify_three_members_with_layers(node: &Node, mut cluster: ThreeMembers) -> Result<()> {
     node.verify_clones()?;
     node.verify_layers()?;
-    verify_metric_names(&node)?;
-    finalize(&node, &mut cluster)?;
+    finalize(node, &mut cluster)?;
     cluster.mount.stop()?;
-    verify_credentials(&node)?;
+    verify_credentials(node)?;
 
-    restore_namespace(&node, &mut cluster)?;
+    restore_namespace(node, &mut cluster)?;
     cluster.mount.start()?;
     node.verify_tree("tree")?;
     node.expect("test ! -e tree/written", "")?;
     node.verify_layers()?;
     cluster.mount.stop()?;
-    verify_inline_files_and_stop(&node, cluster)
+    verify_inline_files_and_stop(node, cluster)
 }
 
 /// Replaces the namespace servers by one with the release's backup. The bricks have seen the finalization.

@@ -9,15 +9,14 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::cluster::binary;
 use brickyard_tests::figure;
-use brickyard_tests::fleet::ROOT;
 use brickyard_tests::managed::{AGENT, BRICK, DAEMON, MASTER, MOUNT, Managed, NAMESPACE};
 use load::Load;
 
 /// The last release.
-const RELEASE: &str = "0.3.0";
+const RELEASE: &str = "0.4.0";
 /// The cluster version that it creates.
-const RELEASED_VERSION: u64 = 4;
-/// Checks a job with a feature that the last release lacks, and submits nothing.
+const RELEASED_VERSION: u64 = 5;
+/// Checks a job that needs the cluster version of the last release, and submits nothing.
 const JOB_OF_FORMAT_5: &str = "sbatch --test-only --tmp=1M --wrap true";
 const MOUNTS: [&str; 4] = ["server1", "server2", "node1", "node2"];
 
@@ -155,13 +154,6 @@ impl Story {
             self.cluster.await_health()?;
         }
         self.cluster.sh("server1", &load::submit(&old))?;
-        self.cluster.until("server1", &format!("head -qn 1 {ROOT}/jobs/journal/*"), "\"format\":5")?;
-        // A further master of that release must not take over.
-        let masters = self.cluster.running(MASTER);
-        masters.iter().try_for_each(|machine| self.cluster.systemctl(machine, "stop", MASTER))?;
-        says_what_to_do(self.refusal("server1", &format!("timeout 60 {old} master --root {ROOT}"))?)?;
-        masters.iter().try_for_each(|machine| self.cluster.systemctl(machine, "start", MASTER))?;
-        self.cluster.sh("server1", &format!("brickyard {JOB_OF_FORMAT_5}"))?;
 
         self.cluster.install("node1", &self.old)?;
         says_what_to_do(self.refusal("node1", &format!("brickyard upgrade mount {MOUNT}"))?)?;
@@ -178,7 +170,7 @@ impl Story {
         self.cluster.until("server1", "brickyard qstat", "waited")
     }
 
-    /// The array puts new fields into the journal first.
+    /// This release first adds a job to the journal that the old command follows.
     fn the_old_command_sees_its_job_end(&self) -> Result<()> {
         self.cluster.sh("server1", "brickyard sbatch -W --array=1-2 --tmp=1M -o /dev/null --wrap true")?;
         self.cluster.sh("server1", &format!("{} qstat | grep waited", self.old.display()))?;
@@ -201,8 +193,7 @@ fn a_cluster_is_upgraded_taken_back_and_upgraded_under_load() -> Result<()> {
     layers::create(&story.cluster)?;
     story.roll(true)?;
     ensure!(story.versions()? == (RELEASED_VERSION, Vec::new()), "{:?}", story.versions()?);
-    let error = story.refusal("server1", &format!("brickyard {JOB_OF_FORMAT_5}"))?;
-    ensure!(error.contains("upgrade finalize"), "{error}");
+    story.cluster.sh("server1", &format!("brickyard {JOB_OF_FORMAT_5}"))?;
     // The last release has to read what this one writes before the finalization.
     layers::write(&story.cluster, layers::BEFORE_FINALIZATION)?;
 
