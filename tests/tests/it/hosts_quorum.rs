@@ -323,7 +323,7 @@ fn a_member_that_is_away_is_told_and_reckoned_with() -> Result<()> {
 #[test]
 fn what_is_left_of_three_is_read_until_it_is_recovered() -> Result<()> {
     let mut cluster = three()?;
-    cluster.start_mount()?;
+    cluster.start_mount_with(",stalereads")?;
     let dir = cluster.mountpoint().join("dir");
     fs::create_dir(&dir)?;
     let data = seed::bytes(1, 0, 300_000);
