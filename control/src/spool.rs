@@ -318,6 +318,11 @@ impl Spool {
         std::fs::create_dir_all(path).at("make directory", path)?;
         for name in ["events", "runs"] {
             disk.make_dir(&path.join(name), 0o711)?;
+            files::access::restrict(&path.join(name), 0o711)?;
+        }
+        // A job's user passes through the spool to the script. A sticky directory, such as `/tmp`, is not ours alone.
+        if std::os::unix::fs::MetadataExt::mode(&path.metadata().at("stat", path)?) & 0o1000 == 0 {
+            files::access::restrict(path, 0o711)?;
         }
         let lock = path.join("lock");
         let file = open_lock(&lock)?;

@@ -4,6 +4,7 @@
 //!    (`other_identities_are_rejected`).
 //! 2. A second process is rejected with the PID of the first (`second_lock_names_the_holder`).
 //! 3. A file is published atomically and durably.
+//! 4. A directory is closed to other users whenever it is locked, whoever has made it (`a_locked_directory_is_private`).
 
 pub mod brick_dir;
 pub mod namespace_dir;
@@ -144,12 +145,12 @@ pub fn foreign_entry(dir: &Path, ours: &[&str]) -> Result<Option<String>> {
     Ok(None)
 }
 
-/// Locks a file until the result is dropped, and writes this process's PID to it.
+/// Locks a file until the result is dropped, writes this process's PID to it, and closes its directory to other users.
 ///
 /// # Errors
 /// Another process holds the lock, or the file cannot be written.
 pub fn lock(path: &Path) -> Result<File> {
-    let dir = path.parent().unwrap_or(Path::new("."));
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let failed = || format!("cannot write {}", path.display());
     let mut file = OpenOptions::new()
         .read(true)
@@ -164,6 +165,7 @@ pub fn lock(path: &Path) -> Result<File> {
         Err(rustix::io::Errno::WOULDBLOCK) => return Err(in_use(dir, path, &mut file)?),
         Err(error) => return Err(error).with_context(|| format!("cannot lock {}", path.display())),
     }
+    files::access::restrict(dir, 0o700)?;
     // The length is fixed and the file is never truncated, so this works on a full disk.
     writeln!(file, "{:<10}", std::process::id()).with_context(failed)?;
     Ok(file)
@@ -320,6 +322,20 @@ mod tests {
         assert!(error.contains(&format!("process {}", std::process::id())), "{error}");
         drop(first);
         assert!(lock(&file).is_ok());
+    }
+
+    #[test]
+    fn a_locked_directory_is_private() {
+        let top = tempfile::tempdir().unwrap();
+        let dir = top.path().join("ssd");
+        let link = top.path().join("link");
+        fs::create_dir(&dir).unwrap();
+        std::os::unix::fs::symlink(&dir, &link).unwrap();
+        for (given, mode) in [(&dir, 0o755), (&dir, 0o770), (&link, 0o1777)] {
+            fs::set_permissions(&dir, std::os::unix::fs::PermissionsExt::from_mode(mode)).unwrap();
+            lock(&given.join("lock")).unwrap();
+            assert_eq!(dir.metadata().unwrap().mode() & 0o777, 0o700);
+        }
     }
 
     /// The cleanup keeps a directory that existed before, or that has other entries.

@@ -186,10 +186,42 @@ pub fn replace(path: &Path, bytes: &[u8], mode: u32) -> Result<()> {
     }
 }
 
+/// Takes from a file or directory the permissions that `most` lacks. A device, such as `/dev/null`, stays as it is.
+pub fn restrict(path: &Path, most: u32) -> Result<()> {
+    let meta = path.metadata().at("stat", path)?;
+    let excess = meta.mode() & 0o777 & !most;
+    if excess != 0 && (meta.is_file() || meta.is_dir()) {
+        let mode = Permissions::from_mode(meta.mode() & !excess);
+        std::fs::set_permissions(path, mode).at("keep other users out of", path)?;
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_restriction_only_takes_permissions_away() {
+        let dir = tempfile::tempdir().unwrap();
+        let restricted = |path: &Path, mode, most| {
+            set_mode(path, mode);
+            restrict(path, most).unwrap();
+            path.metadata().unwrap().mode() & 0o7777
+        };
+        assert_eq!(restricted(dir.path(), 0o2775, 0o700), 0o2700);
+        assert_eq!(restricted(dir.path(), 0o750, 0o711), 0o710);
+        let socket = dir.path().join("socket");
+        std::os::unix::net::UnixListener::bind(&socket).unwrap();
+        assert_eq!(restricted(&socket, 0o666, 0o600), 0o666);
+
+        let file = dir.path().join("file");
+        std::fs::write(&file, "").unwrap();
+        set_acl(&file, ACL, [6, 4, 4, 4, 4]);
+        restrict(&file, 0o600).unwrap();
+        assert_eq!(Access::of(&file).unwrap().acl, acl([6, 4, 4, 0, 0]), "the mask shuts out the named user");
+    }
 
     /// An ACL with the permissions of the owner, the user 4001, the group, the mask and all others.
     fn acl(permissions: [u16; 5]) -> Vec<u8> {
