@@ -14,6 +14,8 @@
 //!    the mount point (`tests`: `a_mount_leaves_its_callers_session_once_it_is_mounted`).
 //! 7. `mount -a` does not recognise a mount with `bindroot`. Mounting its source there again therefore succeeds, and does
 //!    nothing (`tests`: `a_bound_root_is_mounted_upgraded_and_unmounted_like_any_other`).
+//! 8. The log names private files, so each mount and each handover closes it to other users (`tests`:
+//!    `directories_and_logs_that_were_open_are_closed`).
 
 mod chains;
 mod handover;
@@ -27,6 +29,7 @@ use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{ExitCode, Stdio};
@@ -268,7 +271,7 @@ impl Log {
             if let Some(dir) = path.parent() {
                 std::fs::create_dir_all(dir)?;
             }
-            File::options().append(true).create(true).open(&path)
+            File::options().append(true).create(true).mode(0o600).open(&path)
         };
         let file = open().inspect_err(|error| {
             eprintln!("brickyard: no log: cannot write {}: {error}", path.display());
@@ -296,12 +299,27 @@ impl Log {
     }
 }
 
+/// Rule 8. The log is the standard error. The default directory also has rotated logs, and those of former mounts.
+fn close_log(options: &MountArgs) -> files::Result<()> {
+    let log = Path::new("/proc/self/fd/2");
+    files::access::restrict(log, 0o600)?;
+    if options.log.is_none() && log.is_file() {
+        files::access::restrict(Path::new(LOGS), 0o700)?;
+    }
+    Ok(())
+}
+
 /// Mounts and serves until unmounted.
 fn run_here(options: MountArgs) -> Result<ExitCode> {
     if options.background {
         std::env::set_current_dir("/").context("cannot leave the directory")?;
     }
     logging::start(&LogOptions { log_format: LogFormat::Text, log: options.log_level.clone() })?;
+    if options.background
+        && let Err(error) = close_log(&options)
+    {
+        tracing::warn!(%error, "other users can read the log");
+    }
     if !options.take_over {
         Mount::check(&options.mountpoint, &mount_config(&options))?;
     }

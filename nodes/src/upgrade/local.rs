@@ -323,6 +323,7 @@ fn addresses() -> Result<Vec<IpAddr>> {
 fn detach(installed: &Installed, interruption: Interruption) -> Result<()> {
     let log =
         File::options().append(true).create(true).open(LOG).with_context(|| format!("cannot write {LOG}"))?;
+    files::access::restrict(LOG.as_ref(), 0o600)?;
     let mut command = Command::new(&installed.0);
     command.args(["upgrade", "node", &serde_json::to_string(&Step::Interrupt(interruption))?]);
     command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).process_group(0);
