@@ -274,6 +274,7 @@ enum Command {
 /// # Errors
 /// The command failed. The caller prints the error in one line.
 pub fn run(args: Vec<OsString>, launch: fn(Launch, &LogOptions) -> Result<ExitCode>) -> Result<ExitCode> {
+    crate::process::arguments::hide_tokens()?;
     let cli = match parse(&args) {
         Ok(cli) => cli,
         // For Nagios, the usual exit code 2 means CRITICAL.

@@ -89,6 +89,9 @@ impl Options {
 pub fn run(options: &Options) -> Result<ExitCode> {
     let token = create(options)?;
     println!("{token}");
+    if options.role == Joiner::Host && std::io::IsTerminal::is_terminal(&std::io::stdout()) {
+        eprintln!("On the new host, run `brickyard join -`, which asks for this token.");
+    }
     Ok(ExitCode::SUCCESS)
 }
 

@@ -1,5 +1,6 @@
-//! Signals and readiness of long-running commands, and the kernel that they need.
+//! The command line, signals and readiness of long-running commands, and the kernel that they need.
 
+pub mod arguments;
 pub mod kernel;
 pub mod lifecycle;
 pub mod notify;

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::fs::File;
+use std::io::{IsTerminal, stdin};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -39,13 +40,35 @@ pub struct Options {
 /// Options of `brickyard join`.
 #[derive(Args)]
 pub struct JoinOptions {
-    /// The token from `brickyard setup` or `brickyard token host`
+    /// The token from `brickyard setup` or `brickyard token host`; - reads it from the terminal or standard input
     token: Option<String>,
-    /// File with the token; other users can see a command line
+    /// File with the token
     #[arg(long, value_name = "FILE", conflicts_with = "token")]
     token_file: Option<PathBuf>,
     #[command(flatten)]
     host: Options,
+}
+
+impl JoinOptions {
+    fn invitation(&self) -> Result<Option<Invitation>> {
+        let text = match (self.token.as_deref(), &self.token_file) {
+            (Some("-"), _) => ask_for_token()?,
+            (Some(text), _) => text.to_owned(),
+            (None, Some(file)) => files::text_file::read(file)?,
+            (None, None) => return Ok(None),
+        };
+        text.parse().map(Some)
+    }
+}
+
+fn ask_for_token() -> Result<String> {
+    if stdin().is_terminal() {
+        eprint!("Token: ");
+    }
+    let mut line = String::new();
+    stdin().read_line(&mut line).context("cannot read the token")?;
+    ensure!(!line.trim().is_empty(), "{NEEDS_TOKEN}");
+    Ok(line)
 }
 
 /// It hides the token.
@@ -88,9 +111,7 @@ pub fn setup(options: &Options) -> Result<ExitCode> {
 /// # Errors
 /// A check or a step fails, or the token is rejected. The command can be repeated.
 pub fn join(options: &JoinOptions) -> Result<ExitCode> {
-    let from_file = options.token_file.as_deref().map(files::text_file::read).transpose()?;
-    let invitation: Option<Invitation> =
-        options.token.as_ref().or(from_file.as_ref()).map(|text| text.parse()).transpose()?;
+    let invitation = options.invitation()?;
     let _lock = lock()?;
     let present = Present::read()?;
     match (present.cluster, invitation.as_ref().map(|invitation| invitation.token.cluster)) {

@@ -67,8 +67,10 @@ pub fn print(is_first: bool) -> Result<()> {
         let invitation =
             Invitation::create(Path::new(ADMIN_CREDENTIAL), missing.try_into()?, TOKEN_LIFETIME, true)?;
         let servers = counted(missing, "more server", "more servers");
-        println!("Next, run this on {servers} within an hour. Keep the token secret.");
-        println!("  brickyard join {invitation} --disk DEVICE --format");
+        println!("Next, run this on {servers} within an hour:");
+        println!("  brickyard join - --disk DEVICE --format");
+        println!("It asks for this token. Keep it secret.");
+        println!("  {invitation}");
     } else if missing > 0 {
         println!(
             "It takes three to survive the loss of one. Next, run `brickyard join` on a host with a disk, with a \

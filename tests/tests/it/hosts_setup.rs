@@ -32,7 +32,7 @@ fn the_first_page_gives_a_cluster_that_survives_its_first_host() -> Result<()> {
     for step in steps("getting-started.md")? {
         match step {
             Step::Run(name, line) => {
-                let done = hosts.run(&name, &line.replace("TOKEN", &token))?.success()?;
+                let done = hosts.run(&name, &format!("echo {token} | {line}"))?.success()?;
                 eprintln!("{name}# {line}\n{}", done.text());
                 ensure!(done.stderr.is_empty(), "{line}: {}", done.error_text());
                 transcript += &done.text();

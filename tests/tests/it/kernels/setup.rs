@@ -49,8 +49,10 @@ fn run(guests: &mut [Stock; 2]) -> Result<()> {
     ensure!(refused.error_text().contains("in use"), "{}", refused.error_text());
     let printed = first.sh("brickyard setup --disk /dev/vdc --format")?;
     say(&printed);
-    let join = printed.lines().find(|line| line.trim().starts_with("brickyard join ")).context("no token")?;
-    say(&second.sh(&join.replace("DEVICE", "/dev/vdc"))?);
+    let join =
+        printed.lines().find(|line| line.trim().starts_with("brickyard join ")).context("no command")?;
+    let token = printed.split_whitespace().find(|word| word.starts_with("byh1-")).context("no token")?;
+    say(&second.sh(&format!("echo {token} | {}", join.replace("DEVICE", "/dev/vdc")))?);
     second.sh("brickyard user add ann")?;
     everything_works(guests, "before")?;
     say("the cluster works");
