@@ -40,6 +40,7 @@ use cli::connect::{address, joining};
 use cli::process::lifecycle::{self, StopSignals};
 use cli::roles::MetricsOptions;
 use cli::roles::mount::{MountArgs, TOKEN_VARIABLE, USAGE, without_token};
+use cli::setup::privileges;
 use cli::term::errors;
 use cli::term::logging::{self, LogFormat, LogOptions};
 use cli::{dirs, println};
@@ -81,8 +82,9 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
             "cannot remove the token from the command line: {failed}; give it with -o tokenfile=FILE"
         ));
     }
-    let options = match MountArgs::parse(&args).and_then(with_token) {
-        Ok(options) => options,
+    let parsed = with_privileges(args).and_then(|args| Ok((with_token(MountArgs::parse(&args)?)?, args)));
+    let (options, args) = match parsed {
+        Ok(parsed) => parsed,
         Err(error) => return fail(&error),
     };
     let background = options.background;
@@ -163,6 +165,19 @@ fn unused_token(options: &MountArgs) -> Option<PathBuf> {
 fn is_called_by_mount() -> bool {
     let parent = std::os::unix::process::parent_id();
     std::fs::read(format!("/proc/{parent}/comm")).is_ok_and(|name| name == b"mount\n")
+}
+
+/// Gives back `suid` and `dev`, which `mount(8)` drops. They come first, so that a `nosuid` or `nodev` wins.
+fn with_privileges(mut args: Vec<String>) -> Result<Vec<String>> {
+    if is_called_by_mount() {
+        let parent = std::os::unix::process::parent_id();
+        let line =
+            std::fs::read(format!("/proc/{parent}/cmdline")).context("cannot read mount's arguments")?;
+        let mountpoint = MountArgs::parse(&args)?.mountpoint;
+        let dropped = privileges::dropped_by_mount(&String::from_utf8_lossy(&line), &mountpoint)?;
+        args.splice(..0, dropped.iter().map(|name| format!("-o{name}")));
+    }
+    Ok(args)
 }
 
 /// Takes the token from the environment if the command line has none.

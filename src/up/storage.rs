@@ -167,6 +167,8 @@ impl Storage {
             let mount_config = MountConfig {
                 stop_timeout: UNMOUNT_LIMIT,
                 delegates_when_sole: options.no_dirsync,
+                no_suid: true,
+                no_dev: true,
                 ..MountConfig::default()
             };
             let mount = Mount::start(client.clone(), &options.mount, mount_config).await?;

@@ -31,8 +31,9 @@ pub const USAGE: &str = "usage: mount.brickyard ADDR[,ADDR...]:/[DIR] MNT [-f] [
                     prefer the environment variable BRICKYARD_TOKEN
   -o cred=FILE      the mount's credential; created with the token if it does not exist
                     [default: /var/lib/brickyard/client-CLUSTER.cred]
-  -o ro             read-only; also: rw, noatime, nodiratime, nosuid, nodev, noexec, sync, nosymfollow, allow_other,
-                    noallow_other
+  -o ro             read-only; also: rw, noatime, nodiratime, noexec, sync, nosymfollow, allow_other, noallow_other
+  -o suid,dev       honour set-ID bits and file capabilities, and device files. Root on any other client can then
+                    place them for this host [default: nosuid,nodev]
   -o dirsync        make each create, rename and unlink durable before it returns, so that it survives a crash of
                     this host without fsync; they take several times as long. Implied by sync. Use it for NFS
                     exports and mail servers [default: nodirsync]
@@ -68,10 +69,8 @@ const MAX_WAIT: Duration = Duration::from_secs(86_400);
 const HELP: &str = "see \"mount.brickyard --help\"";
 
 /// Options that are meant for `mount(8)`, fstab or systemd.
-const FOR_OTHERS: [&str; 12] = [
-    "defaults", "auto", "noauto", "user", "nouser", "users", "group", "owner", "nofail", "suid", "dev",
-    "exec",
-];
+const FOR_OTHERS: [&str; 10] =
+    ["defaults", "auto", "noauto", "user", "nouser", "users", "group", "owner", "nofail", "exec"];
 const FOR_OTHERS_PREFIX: [&str; 3] = ["x-", "X-", "comment="];
 
 /// Generic options that have no effect here: reads set no access times, and there are no mandatory locks or inode
@@ -238,8 +237,8 @@ impl MountArgs {
             no_atime: false,
             no_dir_atime: false,
             remount: false,
-            no_suid: false,
-            no_dev: false,
+            no_suid: true,
+            no_dev: true,
             no_exec: false,
             sync: false,
             dir_sync: false,
@@ -335,7 +334,9 @@ impl MountArgs {
             "diratime" => self.no_dir_atime = false,
             "remount" => self.remount = true,
             "nosuid" => self.no_suid = true,
+            "suid" => self.no_suid = false,
             "nodev" => self.no_dev = true,
+            "dev" => self.no_dev = false,
             "noexec" => self.no_exec = true,
             "sync" => self.sync = true,
             "async" => self.sync = false,
@@ -538,6 +539,20 @@ mod tests {
         // The error omits the option's value, which may be a secret.
         let error = parse("10.0.0.1:/ /mnt -o tokn=by1-77").unwrap_err().to_string();
         assert!(!error.contains("by1"), "{error}");
+    }
+
+    #[test]
+    fn set_id_programs_and_devices_need_their_options() {
+        for (options, forbidden) in [
+            ("defaults", (true, true)),
+            ("remount,ro", (true, true)),
+            ("suid", (false, true)),
+            ("nosuid,nodev,dev", (true, false)),
+            ("suid,dev,nosuid", (true, false)),
+        ] {
+            let parsed = parse(&format!("10.0.0.1:/ /mnt -o {options}")).unwrap();
+            assert_eq!((parsed.no_suid, parsed.no_dev), forbidden, "{options}");
+        }
     }
 
     #[test]

@@ -8,6 +8,7 @@ pub mod invitation;
 pub(crate) mod leave;
 mod plan;
 mod present;
+pub mod privileges;
 mod roles;
 mod step;
 mod summary;

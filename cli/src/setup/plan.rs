@@ -295,6 +295,7 @@ impl Plan {
         let is_declined = self.present.mount.as_ref().is_some_and(|old| old.has_option("nobindroot"));
         let root = if is_declined { "nobindroot" } else { "bindroot" };
         let mut options = vec![format!("cred={CLIENT_CREDENTIAL}"), root.to_owned()];
+        options.extend(super::privileges::kept(self.present.mount.as_ref().map_or("", |old| &old.options)));
         let old = self.present.bricks.iter().map(|brick| &brick.name);
         let new = self.bricks.iter().map(|brick| &brick.disk.name);
         let mut after: Vec<String> = old.chain(new).map(|name| units::brick(name)).collect();

@@ -109,8 +109,8 @@ fn ssh(all: &mut Settings, site: &Site, node: &Node) -> Result<()> {
 
 fn fstab(node: &Node, join: &str) -> String {
     let mut options = format!(
-        "_netdev,noatime,nofail,tokenfile=/etc/brickyard/client.token,wait=86400,x-systemd.mount-timeout=infinity,\
-         x-systemd.requires-mounts-for={DATA}"
+        "_netdev,noatime,nosuid,nodev,nofail,tokenfile=/etc/brickyard/client.token,wait=86400,\
+         x-systemd.mount-timeout=infinity,x-systemd.requires-mounts-for={DATA}"
     );
     options.push_str(&match node.role {
         Role::Compute => String::new(),

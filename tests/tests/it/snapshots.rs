@@ -295,6 +295,7 @@ fn snapshot_has_the_permissions_of_its_time(site: Site<'_>) -> Result<()> {
 fn snapshot_grants_no_privileges(site: Site<'_>) -> Result<()> {
     /// What `setcap cap_sys_admin+ep` sets.
     const CAPABILITIES: [u8; 20] = [1, 0, 0, 2, 0, 0, 0x20, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+    site.run(ROOT, "mount -i -o remount,bind,suid,dev $(findmnt -n -o TARGET -T .)")?;
     site.run(ROOT, "install -m 6755 /usr/bin/id id; install /usr/bin/grep grep; mkdir -m 2755 dir")?;
     site.run(ROOT, "mknod -m 666 null c 1 3; setfacl -m u:2002:rw null")?;
     rustix::fs::setxattr(
