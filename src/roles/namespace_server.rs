@@ -331,6 +331,7 @@ async fn serve(
         }
         let ready = async {
             running.await_leader(LEADER_WAIT).await;
+            cli::setup::backups::schedule(dir, cluster)?;
             lifecycle::ready(&format!("namespace of cluster {cluster} at {}", running.endpoint()))?;
             std::future::pending().await
         };

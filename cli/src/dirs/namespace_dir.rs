@@ -6,6 +6,7 @@
 //! DIR/ca.pem        the certificate authority and its key, which sign new credentials
 //! DIR/admin.cred    the administrator's credential: for status, check, token
 //! DIR/server.cred   the server's credential
+//! DIR/last-backup   the directory of the last hourly backup; its modification time is that backup's
 //! DIR/state/        the metadata, the cluster map and the Raft log
 //! ```
 //!

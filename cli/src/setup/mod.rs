@@ -1,5 +1,6 @@
 //! `brickyard setup`, `join` and `leave`. Each makes a list of other commands, and runs those that are not done.
 
+pub mod backups;
 mod checks;
 mod disk;
 mod fstab;

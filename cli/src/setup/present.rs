@@ -77,7 +77,7 @@ impl Present {
 }
 
 /// The directories in [`ROOT`], in the order of their names.
-fn data_dirs() -> Result<Vec<PathBuf>> {
+pub fn data_dirs() -> Result<Vec<PathBuf>> {
     if !Path::new(ROOT).exists() {
         return Ok(Vec::new());
     }

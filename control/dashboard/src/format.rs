@@ -46,6 +46,7 @@ pub fn metric_in_words(name: &str) -> &str {
         "disk_read" => "disk reads",
         "disk_write" => "disk writes",
         "disk_used" => "fullest local disk",
+        "namespace_backup_age" => "age of the namespace's backup",
         "gpus" => "GPUs",
         "gpus_lost" => "lost GPUs",
         "gpu_used" => "GPU use",

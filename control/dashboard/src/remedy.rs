@@ -247,6 +247,9 @@ impl Installation {
                 let remedy = match metric {
                     "disk_used" => Remedy::new("Free some space. Find the full disk.", "df -h --local"),
                     "gpus_lost" | "gpu_temperature" => Remedy::new("Show the GPUs.", "nvidia-smi"),
+                    "namespace_backup_age" => {
+                        Remedy::new("Show the cause.", "journalctl -u brickyard-namespace -g backup")
+                    }
                     _ => Remedy::new("Show the metrics.", "brickyard metric list"),
                 };
                 remedy.on([host.to_owned()])

@@ -19,8 +19,13 @@ pub const STOCK: &str = include_str!("stock.toml");
 /// Recipients, webhooks and commands together.
 const DESTINATIONS_MAX: usize = 32;
 /// The upper bounds of the metrics that have no rule.
-const DEFAULT_BOUNDS: [(&str, f64); 4] =
-    [("temperature", 85.0), ("disk_used", 95.0), ("gpu_temperature", 90.0), ("gpus_lost", 0.0)];
+const DEFAULT_BOUNDS: [(&str, f64); 5] = [
+    ("temperature", 85.0),
+    ("disk_used", 95.0),
+    ("gpu_temperature", 90.0),
+    ("gpus_lost", 0.0),
+    ("namespace_backup_age", 3.0),
+];
 
 /// The settings.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]

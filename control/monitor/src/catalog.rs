@@ -2,6 +2,9 @@
 
 use queue::sample::{Reading, Sample};
 
+/// The file that a namespace server rewrites after each of its hourly backups.
+pub const BACKUP_STAMP: &str = "/srv/brickyard/namespace/last-backup";
+
 /// How the values of several hosts become one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Combine {
@@ -15,7 +18,7 @@ enum Combine {
 pub struct Metric {
     /// Its name in the history, on the dashboard and in alert rules.
     pub name: &'static str,
-    /// `B`, `B/s`, `%`, `°C`, `W` or nothing.
+    /// `B`, `B/s`, `%`, `°C`, `W`, `h` or nothing.
     pub units: &'static str,
     /// One sentence.
     pub help: &'static str,
@@ -27,7 +30,7 @@ const fn metric(name: &'static str, units: &'static str, combine: Combine, help:
 }
 
 /// What an agent records.
-pub const HOST_METRICS: [Metric; 21] = [
+pub const HOST_METRICS: [Metric; 22] = [
     metric("load", "", Combine::Sum, "The load average of one minute."),
     metric("cores", "", Combine::Sum, "Logical processors."),
     metric("cpu_user", "%", Combine::Mean, "Processor time in programs."),
@@ -42,6 +45,7 @@ pub const HOST_METRICS: [Metric; 21] = [
     metric("disk_write", "B/s", Combine::Sum, "Data written to local disks."),
     metric("disk_used", "%", Combine::Max, "The used part of the fullest local filesystem."),
     metric("temperature", "°C", Combine::Max, "The hottest sensor."),
+    metric("namespace_backup_age", "h", Combine::Max, "The time since the namespace server's last backup."),
     metric("gpus", "", Combine::Sum, "GPUs that answer."),
     metric(
         "gpus_lost",

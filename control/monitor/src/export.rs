@@ -65,6 +65,7 @@ fn base_units(metric: &Metric) -> (&'static str, f64) {
         "B/s" => ("_bytes_per_second", 1.0),
         "°C" => ("_celsius", 1.0),
         "W" => ("_watts", 1.0),
+        "h" => ("_seconds", 3600.0),
         _ => ("", 1.0),
     }
 }

@@ -16,7 +16,7 @@ use plan::config::networks::DEVICE_PREFIX;
 use procfs::{Current, CurrentSI};
 use queue::sample::{Details, Sample, VmUsage};
 
-use crate::catalog::sample_of;
+use crate::catalog::{BACKUP_STAMP, sample_of};
 use crate::history::Source;
 use crate::poller::Poller;
 use crate::recorder::{Recorder, until_next_sample};
@@ -132,8 +132,13 @@ fn levels() -> (Sample, Details) {
         ("swap_used", of_memory(|m| m.swap_total.saturating_sub(m.swap_free))),
         ("disk_used", disk_used),
         ("temperature", hottest(Path::new("/sys/class"))),
+        ("namespace_backup_age", age_in_hours(Path::new(BACKUP_STAMP))),
     ]);
     (sample, Details { fullest, ..Details::default() })
+}
+
+fn age_in_hours(file: &Path) -> Option<f64> {
+    Some(file.metadata().ok()?.modified().ok()?.elapsed().ok()?.as_secs_f64() / 3600.0)
 }
 
 /// The used part in percent, and the mount point. Only writable filesystems on block devices count. A network filesystem

@@ -41,7 +41,10 @@ pub fn steps(present: &Present) -> Result<Vec<Step>> {
     steps.push(Step::command(["rm", "-f", CLIENT_CREDENTIAL]));
     if Path::new(NAMESPACE_DIR).exists() {
         let aside = format!("{NAMESPACE_DIR}.removed-{stamp}");
-        let note = format!("{aside} has the cluster's private key: delete it before you give this host away");
+        let note = format!(
+            "{aside} has the cluster's private key, and so has namespace-backups on a disk: delete them before you give \
+             this host away"
+        );
         steps.push(Step::command(["mv", "-T", NAMESPACE_DIR, &aside]).says(note));
     }
     Ok(steps)
