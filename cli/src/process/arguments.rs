@@ -31,7 +31,7 @@ fn overwrite() -> Result<()> {
     let line = std::fs::read("/proc/self/cmdline")?;
     let start = procfs::process::Process::myself()?.stat()?.arg_start.context("its address is unknown")?;
     let memory = File::options().write(true).open("/proc/self/mem")?;
-    Ok(memory.write_all_at(&without_tokens(&line), start as u64)?)
+    Ok(memory.write_all_at(&without_tokens(&line), start)?)
 }
 
 fn without_tokens(line: &[u8]) -> Vec<u8> {

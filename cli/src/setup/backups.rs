@@ -86,7 +86,9 @@ fn write(dest: &Path) -> Result<()> {
     }
     // The brick needs its disk too.
     ensure!(store::disk::file::space_at(dest)?.available_bytes > 2 * largest, "the disk is nearly full");
-    let words = ["brickyard", "namespace", "backup", "--data", NAMESPACE_DIR, "--keep", KEEP].map(Path::new);
+    // An upgrade may have replaced the program's file.
+    let words =
+        ["/proc/self/exe", "namespace", "backup", "--data", NAMESPACE_DIR, "--keep", KEEP].map(Path::new);
     let printed = step::output(words.into_iter().chain([dest]))?;
     tracing::info!("backed up to {}", printed.lines().next().unwrap_or_default());
     Ok(())
