@@ -1,10 +1,12 @@
-//! Hosts that have the package and nothing else, for `brickyard setup` and `brickyard join`.
+//! Hosts that have the package and nothing else, and the clusters that `brickyard setup` and `brickyard join` make of them.
 //!
-//! They are `server1` and so on, at 10.77.0.1 and so on. Each has its own `/etc`, `/run` and `/dev`, and an empty
-//! `/dev/sdb`. The test plays systemd while a script runs.
+//! They are `server1` and so on, and then `node1` and so on, from 10.77.0.1 upwards. Each has its own `/etc`, `/run`,
+//! `/dev` and system disk, an empty `/dev/sdb`, and a `sendmail` that appends to [`MAILBOX`]. The test plays systemd while
+//! a script runs.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::path::Path;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
 use rustix::process::Signal;
@@ -12,25 +14,56 @@ use rustix::process::Signal;
 use crate::cluster::Workshop;
 use crate::machine::Machine;
 use crate::managed::{Call, PREPARE};
-use crate::netns::World;
+use crate::netns::{Host, World};
 use crate::run::{Done, Run};
 use crate::wait;
 
 /// The deadline of every wait.
 pub const LIMIT: Duration = Duration::from_secs(180);
+/// The arguments and the input of each `sendmail` on a host.
+pub const MAILBOX: &str = "/root/mail";
+/// `RestartSec` of the units.
+const RESTART_PAUSE: Duration = Duration::from_secs(2);
+const DATA_DISK_MIB: u64 = 512;
 
 const OWN_DEVICES: &str = r#"
 mount -t tmpfs none /run; mkdir -p /run/systemd/system /run/mount /srv/dev
 mount -t tmpfs -o mode=755 none /srv/dev; mkdir -m 1777 /srv/dev/shm
 cp -a /dev/{null,zero,full,random,urandom,tty,fuse,fd,stdin,stdout,stderr} $DISK /srv/dev
 ln -s $DISK /srv/dev/sdb; mount --move /srv/dev /dev
-rmdir /srv/brickyard/disk1 /mnt/brickyard; : >/etc/fstab
-brickyard install --commands-only
+rmdir /srv/brickyard/disk1 /mnt/brickyard; : >/etc/fstab; chmod 755 /run /srv /mnt
+brickyard install --commands-only --slurm; brickyard install --commands-only
+rm -f /usr/sbin/sendmail; printf '#!/bin/sh\n{ echo "$*"; cat; } >>%s\n' $MAILBOX >/usr/sbin/sendmail; chmod 755 /usr/sbin/sendmail
+"#;
+
+/// Puts a host's variable directories on the filesystem that `mount $SYSTEM` gives. `$DIR` is the test's directory for
+/// the host, which has the sockets of the units and the calls of `systemctl`.
+const SYSTEM_DISK: &str = r#"
+mkdir /run/system /run/test; mount $SYSTEM /run/system; chmod 700 $DIR; mount --bind $DIR /run/test
+for dir in tmp var/tmp var/lib var/log home root srv/brickyard; do mkdir -p /run/system/$dir; mount --bind /run/system/$dir /$dir; done
+chmod 1777 /tmp /var/tmp; chmod 700 /root; mkdir -p $DIR /srv/brickyard/systemctl
+mount --bind /run/test $DIR; mount --bind $DIR/srv/systemctl /srv/brickyard/systemctl
+umount /run/system /run/test; rmdir /run/system /run/test
+"#;
+
+/// A script is passed in the environment, so that other users do not see it.
+const RUN_SCRIPT: &str = r#"script=$SCRIPT; unset SCRIPT; umask 022; eval "$script""#;
+/// Runs the script `$1` as the user `$0`, in that user's home.
+const AS_USER: &str = r#"
+export USER=$0 LOGNAME=$0 HOME=$(getent passwd $0 | cut -d: -f6)
+exec setpriv --reuid $0 --regid $(id -g $0) --init-groups bash -ec "cd; $1"
 "#;
 
 /// A loop device.
 #[derive(Debug)]
 struct Device(String);
+
+impl Device {
+    fn new(file: &Path, mib: u64) -> Result<Device> {
+        std::fs::File::create_new(file)?.set_len(mib << 20)?;
+        Ok(Device(Run::new("losetup").args(["--find", "--show"]).arg(file).ok()?.text()))
+    }
+}
 
 impl Drop for Device {
     fn drop(&mut self) {
@@ -40,33 +73,121 @@ impl Drop for Device {
     }
 }
 
+/// What a host keeps when it loses its power or its system disk.
+#[derive(Debug)]
+struct Hardware {
+    card: Host,
+    data_disk: Device,
+}
+
 /// See the module.
 #[derive(Debug)]
 pub struct Fresh {
+    /// The hosts that are switched on.
     machines: BTreeMap<String, Machine>,
-    _devices: Vec<Device>,
+    hardware: BTreeMap<String, Hardware>,
+    system_disks: Vec<Device>,
+    /// The number of systems that were installed. Each has a directory.
+    systems: usize,
+    last_restart: Instant,
     _world: World,
-    _workshop: Workshop,
+    workshop: Workshop,
 }
 
 impl Fresh {
-    /// Makes `count` hosts.
+    /// A healthy cluster of servers and of hosts for jobs, with no setting changed.
+    pub fn installed(servers: usize, nodes: usize) -> Result<Fresh> {
+        let mut hosts = Fresh::bare(servers, nodes)?;
+        hosts.install()?;
+        Ok(hosts)
+    }
+
+    /// Makes `count` servers that are in no cluster.
     pub fn new(count: usize) -> Result<Fresh> {
+        Fresh::bare(count, 0)
+    }
+
+    /// Makes servers and hosts for jobs that are in no cluster.
+    pub fn bare(servers: usize, nodes: usize) -> Result<Fresh> {
         let workshop = Workshop::new()?;
         let mut world = World::new()?;
-        let mut devices = Vec::new();
-        let mut machines = BTreeMap::new();
-        for name in (1..=count).map(|number| format!("server{number}")) {
-            let dir = workshop.dir(&name)?;
-            std::fs::File::create(dir.join("sdb"))?.set_len(512 << 20)?;
-            let device =
-                Device(Run::new("losetup").args(["--find", "--show"]).arg(dir.join("sdb")).ok()?.text());
-            let mut machine = Machine::new(&name, &world.host()?, &dir)?;
-            machine.shell(&format!("DISK={}{PREPARE}{OWN_DEVICES}", device.0))?;
-            devices.push(device);
-            machines.insert(name, machine);
+        let servers = (1..=servers).map(|number| format!("server{number}"));
+        let names = Vec::from_iter(servers.chain((1..=nodes).map(|number| format!("node{number}"))));
+        let mut hardware = BTreeMap::new();
+        for name in &names {
+            let data_disk = Device::new(&workshop.path().join(format!("{name}.sdb")), DATA_DISK_MIB)?;
+            hardware.insert(name.clone(), Hardware { card: world.host()?, data_disk });
         }
-        Ok(Fresh { machines, _devices: devices, _world: world, _workshop: workshop })
+        let mut hosts = Fresh {
+            machines: BTreeMap::new(),
+            hardware,
+            system_disks: Vec::new(),
+            systems: 0,
+            last_restart: Instant::now(),
+            _world: world,
+            workshop,
+        };
+        names.iter().try_for_each(|name| hosts.install_system(name))?;
+        Ok(hosts)
+    }
+
+    /// Switches a host on with an empty system disk. Its data disk stays as it is.
+    pub fn install_system(&mut self, name: &str) -> Result<()> {
+        self.systems += 1;
+        let dir = self.workshop.dir(&format!("{name}.{}", self.systems))?;
+        std::fs::create_dir(dir.join("system"))?;
+        let Hardware { card, data_disk } = self.hardware.get(name).context("no such host")?;
+        let mut machine = Machine::new(name, card, &dir)?;
+        machine.shell(&format!("DISK={} MAILBOX={MAILBOX}{PREPARE}{OWN_DEVICES}", data_disk.0))?;
+        machine.shell(&format!("DIR={0} SYSTEM='--bind {0}/system'{SYSTEM_DISK}", dir.display()))?;
+        self.machines.insert(name.to_owned(), machine);
+        self.plug(name)
+    }
+
+    /// Gives a host that is in no cluster yet a system disk of this size. It has `/tmp`, `/var` and the namespace.
+    pub fn use_small_system_disk(&mut self, name: &str, mib: u64) -> Result<()> {
+        let machine = self.machines.get_mut(name).context("no such host")?;
+        let device = Device::new(&machine.dir().join("sda"), mib)?;
+        Run::new("mkfs.ext4").args(["-q", "-m", "0", &device.0]).ok()?;
+        Run::new("cp").args(["-a", &device.0]).arg(machine.path("/dev")).ok()?;
+        machine.shell(&format!("DIR={} SYSTEM={}{SYSTEM_DISK}", machine.dir().display(), device.0))?;
+        self.system_disks.push(device);
+        Ok(())
+    }
+
+    /// Runs `setup` on the first server and `join` on all other hosts, and waits until the cluster is healthy.
+    pub fn install(&mut self) -> Result<()> {
+        self.set_up()?;
+        let others = self.machines.keys().filter(|name| *name != "server1").cloned();
+        Vec::from_iter(others).iter().rev().try_for_each(|name| self.join(name))?;
+        self.until_healthy("server1")
+    }
+
+    /// Runs `setup` on the first server.
+    pub fn set_up(&mut self) -> Result<()> {
+        self.sh("server1", "brickyard setup --disk /dev/sdb --format").map(drop)
+    }
+
+    /// Runs `join` on a host, with the options that the manual has for a server or for a host for jobs.
+    pub fn join(&mut self, name: &str) -> Result<()> {
+        let is_server = name.starts_with("server");
+        let restriction = if is_server { "" } else { "--no-admin" };
+        let token = self.sh("server1", &format!("brickyard token host {restriction}"))?;
+        let disk = if is_server { "--disk /dev/sdb --format" } else { "" };
+        self.sh(name, &format!("echo {token} | brickyard join - {disk}")).map(drop)
+    }
+
+    /// Waits until a server calls the cluster healthy.
+    pub fn until_healthy(&mut self, server: &str) -> Result<()> {
+        self.until(server, "brickyard status --json | grep '\"health\"'", "\"healthy\"")
+    }
+
+    /// Runs `user add`, and waits until each host of the cluster has the account.
+    pub fn add_user(&mut self, user: &str) -> Result<()> {
+        self.sh("server1", &format!("brickyard user add {user}"))?;
+        let members = self.machines.values().filter(|machine| !machine.services().is_empty());
+        let names = Vec::from_iter(members.map(|machine| machine.name().to_owned()));
+        names.iter().try_for_each(|name| self.until(name, &format!("id -un {user}"), user))
     }
 
     /// The host of a name.
@@ -74,21 +195,36 @@ impl Fresh {
         self.machines.get(name).with_context(|| format!("there is no host {name}"))
     }
 
-    /// Runs a script in `/srv`, and answers the calls of `systemctl` meanwhile.
+    /// Runs a script as root in `/srv`, and answers the calls of `systemctl` meanwhile.
     pub fn run(&mut self, name: &str, script: &str) -> Result<Done> {
         self.run_at_once(&[name], script)?.pop().context("no result")
     }
 
     /// The same on several hosts at once.
     pub fn run_at_once(&mut self, names: &[&str], script: &str) -> Result<Vec<Done>> {
-        let mut running = Vec::new();
+        let mut scripts = Vec::new();
         for name in names {
-            let run =
-                self.machine(name)?.run("bash").args(["-ec", &format!("cd /srv\n{script}")]).limit(LIMIT);
-            running.push(std::thread::spawn(|| run.run()));
+            let shell = self.machine(name)?.run("bash").args(["-ec", &format!("cd /srv; {RUN_SCRIPT}")]);
+            scripts.push(shell.env("SCRIPT", script).env("HOME", "/root"));
         }
-        // Each script has its own deadline.
+        self.serve(scripts)
+    }
+
+    /// Runs a script as a user, in that user's home.
+    pub fn run_as(&mut self, name: &str, user: &str, script: &str) -> Result<Done> {
+        let shell = self.machine(name)?.run("bash").args(["-ec", AS_USER, user, RUN_SCRIPT]);
+        self.serve(vec![shell.env("SCRIPT", script)])?.pop().context("no result")
+    }
+
+    /// Plays systemd until the scripts have ended. Each has its own deadline.
+    fn serve(&mut self, scripts: Vec<Run>) -> Result<Vec<Done>> {
+        let running =
+            Vec::from_iter(scripts.into_iter().map(|run| std::thread::spawn(|| run.limit(LIMIT).run())));
         while !running.iter().all(std::thread::JoinHandle::is_finished) {
+            if self.last_restart.elapsed() > RESTART_PAUSE {
+                self.machines.values_mut().try_for_each(Machine::restart_failed)?;
+                self.last_restart = Instant::now();
+            }
             for machine in self.machines.values_mut() {
                 for call in Call::waiting(machine)? {
                     let answer = systemctl(machine, &call.line);
@@ -98,6 +234,11 @@ impl Fresh {
             std::thread::sleep(Duration::from_millis(3));
         }
         running.into_iter().map(|script| script.join().map_err(|_| anyhow!("a panic"))?).collect()
+    }
+
+    /// The output of a user's script that has to succeed.
+    pub fn sh_as(&mut self, name: &str, user: &str, script: &str) -> Result<String> {
+        Ok(self.run_as(name, user, script)?.success()?.text())
     }
 
     /// The output of a script that has to succeed.
@@ -123,8 +264,28 @@ impl Fresh {
         found.with_context(|| format!("it printed: {last}"))
     }
 
-    /// Ends a host as a power failure does.
-    pub fn crash(&mut self, name: &str) -> Result<()> {
+    fn card(&self, name: &str) -> Result<&Host> {
+        Ok(&self.hardware.get(name).with_context(|| format!("there is no host {name}"))?.card)
+    }
+
+    /// Pulls a host's cable at the switch.
+    pub fn unplug(&self, name: &str) -> Result<()> {
+        self.card(name)?.cut()
+    }
+
+    /// Puts the cable back.
+    pub fn plug(&self, name: &str) -> Result<()> {
+        self.card(name)?.heal()
+    }
+
+    /// Limits a host's link in each direction.
+    pub fn slow_link(&self, name: &str, mbit: u32) -> Result<()> {
+        self.card(name)?.limit(mbit)
+    }
+
+    /// Ends a host as a power failure does. Nothing that it has queued is sent any more.
+    pub fn power_off(&mut self, name: &str) -> Result<()> {
+        self.unplug(name)?;
         // Stopped first, so that no process sees another one die.
         self.machine(name)?.signal_all(Signal::STOP, &[]);
         self.machine(name)?.signal_all(Signal::KILL, &[]);

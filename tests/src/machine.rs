@@ -103,6 +103,11 @@ impl Machine {
         &self.name
     }
 
+    /// The test's directory for it.
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
     /// Its place in the network.
     pub fn host(&self) -> &Host {
         &self.host
@@ -184,6 +189,20 @@ impl Machine {
     /// The units that run, without `.service`.
     pub fn services(&self) -> &BTreeMap<String, Process> {
         &self.services
+    }
+
+    /// Starts the units again that have failed, as `Restart=on-failure` does. It does not wait until they are ready.
+    pub fn restart_failed(&mut self) -> Result<()> {
+        let mut ended = Vec::new();
+        for (unit, service) in &mut self.services {
+            match service.try_end()?.map(|status| status.code()) {
+                None => {}
+                Some(Some(0 | 78)) => ended.push(unit.clone()),
+                Some(_) => drop(service.spawn()?),
+            }
+        }
+        self.services.retain(|unit, _| !ended.contains(unit));
+        Ok(())
     }
 
     fn stop_service(&mut self, unit: &str) -> Result<()> {

@@ -66,7 +66,7 @@ fn the_first_page_gives_a_cluster_that_survives_its_first_host() -> Result<()> {
     ensure!(hosts.sh("server2", &job_on("server1"))? == "server1");
     hosts.sh("server1", "cd /mnt/brickyard; seq 3000000 >late; sync late")?;
 
-    hosts.crash("server1")?;
+    hosts.power_off("server1")?;
     for name in ["server2", "server3"] {
         hosts.sh(
             name,

@@ -47,6 +47,7 @@ mod hosts_held;
 mod hosts_hostile;
 mod hosts_idle;
 mod hosts_import;
+mod hosts_installed;
 mod hosts_io_limits;
 mod hosts_leases;
 mod hosts_leave;
