@@ -449,7 +449,7 @@ mod tests {
             ("brickyard up --data d --mount m --log-format xml", &["'xml'", "[possible values: text, json]"]),
             ("brickyard status --data d --cred c", &["--data <DIR>", "--cred <FILE>"]),
             ("brickyard status", &["--data DIR", "--cred FILE", "--join", "see \"brickyard status --help\""]),
-            ("brickyard status", &["`brickyard setup`", "`brickyard join TOKEN`"]),
+            ("brickyard status", &["`brickyard setup`", "`brickyard join -`"]),
             ("brickyard token brick", &["--cred <FILE>", "`brickyard setup`"]),
             ("brickyard brick list", &["--data DIR", "--cred FILE", "see \"brickyard brick list --help\""]),
             ("brickyard check --join 10.0.0.1:1", &["--cred"]),

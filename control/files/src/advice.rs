@@ -2,7 +2,7 @@
 
 /// For a host that may belong to no cluster.
 pub const NO_CLUSTER: &str =
-    "`brickyard setup` creates a cluster, and `brickyard join TOKEN` adds this host to one";
+    "`brickyard setup` creates a cluster, and `brickyard join -` adds this host to one";
 /// For a cluster in which no namespace server answers.
 pub const START_NAMESPACE: &str =
     "`systemctl enable --now brickyard-namespace` starts a namespace server on its host";
@@ -12,4 +12,4 @@ pub const START_MASTER: &str =
 /// For a cluster without an agent.
 pub const START_AGENT: &str = "`systemctl enable --now brickyard-agent` starts an agent on a host";
 /// For a cluster with too few bricks.
-pub const ADD_BRICK: &str = "`brickyard join TOKEN --disk DISK` or `brickyard brick add` adds one";
+pub const ADD_BRICK: &str = "`brickyard join - --disk DISK` or `brickyard brick add` adds one";
