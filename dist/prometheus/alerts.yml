@@ -90,6 +90,11 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations: { summary: "A local filesystem of {{ $labels.instance }} is {{ $value | humanizePercentage }} full." }
+      - alert: BrickyardNamespaceBackupLate
+        expr: brickyard_agent_namespace_backup_age_seconds > 3 * 3600
+        for: 5m
+        labels: { severity: warning }
+        annotations: { summary: "{{ $labels.instance }} has made no backup of the namespace for {{ $value | humanizeDuration }}." }
       - alert: BrickyardGpuHot
         expr: brickyard_agent_gpu_temperature_celsius > 90
         for: 2m

@@ -88,9 +88,9 @@ fn prometheus_scrapes_every_role() -> Result<()> {
     let names = rules
         .split(|char: char| !char.is_ascii_alphanumeric() && char != '_')
         .filter(|word| word.starts_with("brickyard_"));
-    // This machine may have no sensor, no GPU, and in a container no local filesystem.
-    for name in
-        names.filter(|name| !["temperature", "gpu", "disk_used"].iter().any(|part| name.contains(part)))
+    // This machine may have no sensor, no GPU, and in a container no local filesystem. Its servers make no backups.
+    for name in names
+        .filter(|name| !["temperature", "gpu", "disk_used", "backup"].iter().any(|part| name.contains(part)))
     {
         ensure!(!query(node, name)?.is_empty(), "the rules use {name}, which nobody exports");
     }
