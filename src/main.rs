@@ -43,6 +43,7 @@ fn name_process(name: &OsStr) {
 }
 
 fn launch(command: Launch, log: &LogOptions) -> anyhow::Result<ExitCode> {
+    ha::oom::protect();
     match command {
         Launch::Up(options) => up::run(options, log),
         Launch::Init(options) => roles::namespace_server::init(&options),

@@ -335,6 +335,7 @@ fn run_here(options: MountArgs) -> Result<ExitCode> {
     {
         tracing::warn!(%error, "other users can read the log");
     }
+    ha::oom::protect();
     if !options.take_over {
         Mount::check(&options.mountpoint, &mount_config(&options))?;
     }

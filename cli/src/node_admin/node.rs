@@ -105,6 +105,7 @@ struct DaemonOptions {
 fn daemon(control: &ControlOptions, DaemonOptions { host, sysroot, systemctl }: DaemonOptions) -> Result<()> {
     let host = host.map_or_else(own_host, |host| host.to_string());
     let machine = Machine { host: host.clone(), sysroot: std::path::absolute(sysroot)?, systemctl };
+    ha::oom::protect();
     let daemon = Daemon::start(site(control)?, machine, stop_on_signal()?)?;
     notify::ready(&format!("node {host}"));
     output::announce(format_args!("ready: node {host}\n"));

@@ -13,6 +13,7 @@
 //! | [`Children`] | starts, reaps and stops the supervisors of an agent |
 //! | [`fork`] | starts a process as a copy of this one |
 //! | [`label`] | shows to the mounts which job or VM a supervisor runs |
+//! | [`oom`] | decides which process the kernel kills when memory runs out |
 //! | [`presence`] | shows to any user which processes are alive |
 //! | [`run()`], [`hook`] | run a command, or an administrator's shell line, with a time limit |
 //! | [`stream`] | byte streams between hosts, through files |
@@ -37,6 +38,7 @@ pub mod held;
 pub mod hook;
 pub mod inherited;
 pub mod label;
+pub mod oom;
 pub mod presence;
 pub mod process_tree;
 mod run;

@@ -12,6 +12,8 @@ use std::time::{Duration, Instant};
 use files::Stop;
 use rustix::process::{Pid, PidfdFlags, Signal};
 
+use crate::oom;
+
 /// Runs `command` in `/`, without input. Returns `None` if it was killed, at `limit` or because `cancel` was set.
 ///
 /// The caller directs the output. `drain` is called whenever one of `pipes` is readable, and once after the exit.
@@ -29,6 +31,7 @@ pub fn run(
 }
 
 /// The same for a command whose input the caller has set.
+#[allow(unsafe_code)]
 pub(crate) fn run_with_input(
     command: &mut Command,
     limit: Duration,
@@ -36,6 +39,10 @@ pub(crate) fn run_with_input(
     pipes: &[BorrowedFd<'_>],
     mut drain: impl FnMut() -> io::Result<()>,
 ) -> io::Result<Option<ExitStatus>> {
+    if oom::is_protected() {
+        // SAFETY: the closure only makes system calls.
+        unsafe { command.pre_exec(|| oom::set(oom::ORDINARY)) };
+    }
     let mut child = command.current_dir("/").process_group(0).spawn()?;
     let (pid, begun) = (Pid::from_child(&child), Instant::now());
     let exit = rustix::process::pidfd_open(pid, PidfdFlags::empty())?;

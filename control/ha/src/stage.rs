@@ -14,7 +14,7 @@ use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 
 use crate::attributes::{self, Reach};
-use crate::inherited;
+use crate::{inherited, oom};
 
 /// The hidden subcommand that runs [`main`].
 pub const NAME: &str = "ha-stage";
@@ -82,6 +82,7 @@ fn execute(args: &[OsString]) -> Result<Infallible> {
         let reach = if setup.cgroup.is_some() { Reach::Cgroup } else { Reach::Descendants };
         attributes::join_guard(lock, reach).at("guard", name)?;
     }
+    oom::drop_protection().at("set oom_score_adj for", name)?;
     let mut command = Command::new(program);
     if let Some(user) = &setup.user {
         let person =

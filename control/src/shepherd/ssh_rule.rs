@@ -66,6 +66,7 @@ pub fn check_login(spool: &Path) -> Result<()> {
     let sshd = sshd.ok_or_else(|| Error::Refused("the login has ended".into()))?;
     cgroup::adopt(&job.membership, sshd)
         .and_then(|()| binding::set_affinity(Some(sshd), &job.cpus))
+        .and_then(|()| std::fs::write(format!("/proc/{}/oom_score_adj", sshd.as_raw_pid()), ha::oom::JOB))
         .at("move the session into its job of", spool)
 }
 

@@ -13,6 +13,7 @@ use std::process::{Command, Stdio};
 use files::disk::Disk;
 use files::users;
 use ha::attributes::{self, Reach};
+use ha::oom;
 use plan::Exit;
 use plan::config::queues::split_user;
 use plan::record::failed;
@@ -108,7 +109,10 @@ fn enter(dir: &Path, role: Option<Role>, supervisor: &mut Option<File>) -> Resul
     let mut places =
         JobPaths { cwd, spool: text(dir), tmpdir: text(&scratch::path(&work)), ..JobPaths::default() };
     let hook = role.hook(&work);
-    if let Some((user, line)) = hook.and_then(split_user) {
+    let other_user = hook.and_then(split_user);
+    let ranked = if other_user.is_some() { oom::drop_protection() } else { oom::set(oom::JOB) };
+    ranked.map_err(|e| before(format!("can't set its oom_score_adj: {e}")))?;
+    if let Some((user, line)) = other_user {
         return run_as(user, &work, dir, &places, role, line);
     }
     let is_job = matches!(role, Role::Job | Role::Tasks);

@@ -14,6 +14,7 @@ pub const TESTS: &[(&str, fn())] = &[
         slurms_signal_goes_to_the_shell_or_to_its_programs,
     ),
     ("job_control::prolog_and_epilog_frame_the_job", prolog_and_epilog_frame_the_job),
+    ("job_control::a_job_is_killed_before_its_shepherd", a_job_is_killed_before_its_shepherd),
     ("job_control::a_job_saves_its_state_and_moves", a_job_saves_its_state_and_moves),
     ("job_control::mail_goes_through_sendmail", mail_goes_through_sendmail),
     ("job_control::a_greylisted_message_comes_later_and_once", a_greylisted_message_comes_later_and_once),
@@ -82,6 +83,19 @@ fn prolog_and_epilog_frame_the_job() {
     );
     c.ok("rm broken; qmod -cq all.q");
     c.wait_text("second", "before 2 clean\nbefore 2 clean\njob\nafter 0\n");
+}
+
+fn a_job_is_killed_before_its_shepherd() {
+    let c = Cluster::stock(1);
+    let show = "cat /proc/self/oom_score_adj";
+    let own = c.ok(show);
+    let of_root = c.file("of-root");
+    c.ok(&format!("qconf -mattr queue prolog '{show}' all.q"));
+    c.ok(&format!("qconf -mattr queue epilog 'root@{show} >{}' all.q", of_root.display()));
+    c.submit(&["-sync", "y", "-o", "out"], &format!("{show} /proc/$PPID/oom_score_adj\n"));
+    assert_eq!(c.text("out").unwrap(), format!("1000\n1000\n{own}"));
+    assert_eq!(c.text("of-root").unwrap(), own);
+    assert_eq!(c.ok(&format!("qrsh -now n {show}; srun {show}")), "1000\n1000\n");
 }
 
 fn a_job_saves_its_state_and_moves() {

@@ -103,6 +103,9 @@ fn run(setup: Setup) -> Result<ExitCode> {
     if (dir.uid, dir.inode) != (*uid, *directory) {
         return refuse("its directory has been replaced".into());
     }
+    if *uid != 0 {
+        ha::oom::set(ha::oom::VM).at("set oom_score_adj for", &path)?;
+    }
     let mut qemu = hardware(&setup, &dir)?;
     let (guest, console) = (Arc::new(Guest::attach(&mut qemu)?), Arc::new(Console::attach(&mut qemu)?));
     let display = spec.display.then(|| Display::attach(&mut qemu)).transpose()?;
