@@ -114,6 +114,7 @@ impl Submitter {
         request::warn_of_pitfalls(options, &self.settings);
         spec.submitted_ms = now_ms();
         spec.hold |= options.hold;
+        spec.extra_umask |= umask() & !submission::UMASK;
         spec.dialect = options.dialect.clone().or(spec.dialect.take());
         spec.no_shell |= options.shell == Some(false);
         if options.all_variables {
@@ -233,6 +234,16 @@ pub(crate) fn validate(view: &View, new: &NewJob, validation: Validation) -> Res
         _ => {}
     }
     Ok(!matches!(validation, Validation::Verify | Validation::Poke))
+}
+
+/// This process's umask; the strictest usual one without `/proc`. The system call would change it under the other threads
+/// of a program that has loaded the DRMAA library.
+pub(crate) fn umask() -> u32 {
+    let status = std::fs::read("/proc/self/status").unwrap_or_default();
+    let status = String::from_utf8_lossy(&status);
+    let mask =
+        status.lines().find_map(|line| u32::from_str_radix(line.strip_prefix("Umask:")?.trim(), 8).ok());
+    mask.unwrap_or(0o077)
 }
 
 /// Seconds that pass even while the machine sleeps.

@@ -28,6 +28,9 @@ use crate::paths::QueuePaths;
 /// Version 2 adds the fields from `request` on, version 4 the signature, and version 5 further fields of the request.
 const KIND: Kind = Kind { name: "submission", version: formats::NEWEST };
 
+/// The least umask of a job, unless Slurm's commands have submitted it.
+pub const UMASK: u32 = 0o022;
+
 /// Where the job was submitted; becomes the `SGE_O_*` variables.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Origin {
@@ -129,6 +132,9 @@ pub struct Spec {
     /// `-snapshot`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub snapshot: Option<JobSnapshot>,
+    /// The bits of the submitter's umask that [`UMASK`] lacks.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub extra_umask: u32,
 }
 
 /// The other scheduler whose directives a script has, and what its variables need.

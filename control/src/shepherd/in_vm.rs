@@ -9,7 +9,7 @@ use vm::job::{Booting, Job, SCRIPT};
 
 use super::environment::{self, JobPaths};
 use super::script;
-use super::starter::{Refusal, before};
+use super::starter::{Refusal, before, umask};
 use crate::spool::Work;
 
 /// The exit status of a job whose VM has failed.
@@ -32,7 +32,10 @@ pub(super) fn boot(
     let has_script = file.is_some();
     let (program, args, name) = script::command_line(work, has_script.then_some(&path), file)?;
     let in_guest = |word: String| if has_script && word == name { SCRIPT.to_owned() } else { word };
-    let words = [program].into_iter().chain(args).map(in_guest).collect();
+    // The files that the job makes return from the guest with their modes.
+    let set_umask = format!("umask {:03o}; exec \"$@\"", umask(work));
+    let shell = ["/bin/sh", "-c", &set_umask, "sh"].map(str::to_owned);
+    let words = shell.into_iter().chain([program]).chain(args).map(in_guest).collect();
     places.script = in_guest(name.clone());
     let job = Job {
         root: Path::new(&work.root),

@@ -17,7 +17,7 @@ use ha::oom;
 use plan::Exit;
 use plan::config::queues::split_user;
 use plan::record::failed;
-use queue::submission::Dialect;
+use queue::submission::{Dialect, UMASK};
 
 use super::environment::{self, DEFAULT_PATH, JobPaths};
 use super::mount::MountProbe;
@@ -135,9 +135,7 @@ fn enter(dir: &Path, role: Option<Role>, supervisor: &mut Option<File>) -> Resul
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))
         .map_err(|e| before(format!("can't be tied to the supervisor: {e}")))?;
 
-    if let Some(umask) = slurm::options(&work).and_then(|options| options.umask) {
-        rustix::process::umask((umask & 0o777).into());
-    }
+    rustix::process::umask(umask(&work).into());
     let mount = MountProbe::now(Path::new(&work.root));
     let limit = || rlimits::set(&limits).map_err(cant_limit);
     let begin = || {
@@ -181,6 +179,12 @@ fn enter(dir: &Path, role: Option<Role>, supervisor: &mut Option<File>) -> Resul
         Err(exec(&mut command, supervisor.as_ref()))
     };
     begin().map_err(|refusal| Refusal { away: mount.was_interrupted(), ..refusal })
+}
+
+/// The umask of the processes that run as the job's user.
+pub(super) fn umask(work: &Work) -> u32 {
+    let least = slurm::options(work).and_then(|options| options.umask).unwrap_or(UMASK);
+    (least | work.spec.extra_umask) & 0o777
 }
 
 /// Joins the run's cgroups, and binds this process to the run's CPUs.

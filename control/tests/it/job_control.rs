@@ -15,6 +15,7 @@ pub const TESTS: &[(&str, fn())] = &[
     ),
     ("job_control::prolog_and_epilog_frame_the_job", prolog_and_epilog_frame_the_job),
     ("job_control::a_job_is_killed_before_its_shepherd", a_job_is_killed_before_its_shepherd),
+    ("job_control::a_job_is_as_private_as_its_submitter", a_job_is_as_private_as_its_submitter),
     ("job_control::a_job_saves_its_state_and_moves", a_job_saves_its_state_and_moves),
     ("job_control::mail_goes_through_sendmail", mail_goes_through_sendmail),
     ("job_control::a_greylisted_message_comes_later_and_once", a_greylisted_message_comes_later_and_once),
@@ -96,6 +97,21 @@ fn a_job_is_killed_before_its_shepherd() {
     assert_eq!(c.text("out").unwrap(), format!("1000\n1000\n{own}"));
     assert_eq!(c.text("of-root").unwrap(), own);
     assert_eq!(c.ok(&format!("qrsh -now n {show}; srun {show}")), "1000\n1000\n");
+}
+
+fn a_job_is_as_private_as_its_submitter() {
+    let c = Cluster::stock(2);
+    c.script("pbs.sh", "#!/bin/sh\n#PBS -j oe\numask\n");
+    for (own, of_job, mode) in [("077", "0077", "600"), ("007", "0027", "640"), ("002", "0022", "644")] {
+        let said = c.ok(&format!(
+            "umask {own}; rm -f out pbs.out
+             qsub -sync y -cwd -o out -b y umask >/dev/null; qsub -sync y -o $PWD/pbs.out pbs.sh >/dev/null
+             cat out pbs.out; qrsh -now n umask; stat -c %a out pbs.out"
+        ));
+        assert_eq!(said, format!("{of_job}\n{of_job}\n{of_job}\n{mode}\n{mode}\n"));
+    }
+    c.ok("id=$(qsub -terse -h -cwd -o copy -b y umask); umask 077; qresub $id");
+    c.wait_text("copy", "0077\n");
 }
 
 fn a_job_saves_its_state_and_moves() {

@@ -24,7 +24,7 @@ use super::USAGE_ERROR;
 use crate::options::getopt::Given;
 use crate::options::slurm::{MEMORY, Refused, for_job};
 use crate::options::{self, Options};
-use crate::submit::Submitter;
+use crate::submit::{Submitter, umask};
 use crate::{Failure, UNABLE, feasible, warn};
 use words::{BAD_ARRAY, BAD_DEPENDENCY, BAD_GRES, NO_SUCH_NODES, in_slurms_terms, refusal, words_for};
 
@@ -143,16 +143,6 @@ fn submit_line(args: impl Iterator<Item = String>, given: &[Given]) -> String {
     let Some(start) = args.iter().take(2).position(is_command) else { return String::new() };
     let secrets = given.iter().filter(|(name, value)| *name == "export" && value.contains('='));
     shortened(secrets.fold(args[start..].join(" "), |line, (_, value)| line.replace(value, "...")))
-}
-
-/// This process's umask; the strictest usual one without `/proc`. The system call would change it under the other threads
-/// of a program that has loaded the DRMAA library.
-pub(super) fn umask() -> u32 {
-    let status = std::fs::read("/proc/self/status").unwrap_or_default();
-    let status = String::from_utf8_lossy(&status);
-    let mask =
-        status.lines().find_map(|line| u32::from_str_radix(line.strip_prefix("Umask:")?.trim(), 8).ok());
-    mask.unwrap_or(0o077)
 }
 
 /// Whether Slurm would add nodes to those of `--nodelist` for the tasks. Here the list fixes the nodes.
