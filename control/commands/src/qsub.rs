@@ -169,9 +169,13 @@ pub(crate) fn gather(
     Ok((spec, script, options))
 }
 
-/// The file name of a command's first word.
+/// The file name of a command's first word. A job's name is public, so an assignment gives only its variable's name.
 pub(crate) fn name_of_command(command: &str) -> &str {
-    command.split_whitespace().next().and_then(|word| word.rsplit('/').next()).unwrap_or_default()
+    let word = command.split_whitespace().next().unwrap_or_default();
+    match word.split_once('=') {
+        Some((variable, _)) if !variable.contains('/') => variable,
+        _ => word.rsplit('/').next().unwrap_or_default(),
+    }
 }
 
 fn warn_of_ignored_first_line(submitter: &Submitter, spec: &Spec, script: &[u8]) {

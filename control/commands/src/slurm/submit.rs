@@ -1,7 +1,6 @@
 //! From Slurm's options to a submission, for `sbatch`, `srun` and `salloc`.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 
 use files::layout::Layout;
@@ -12,9 +11,10 @@ use plan::config::queues::QueueConfig;
 use plan::config::settings::Settings;
 use plan::planner;
 use plan::request::is_default;
-use plan::slurm::{PATH_MAX, SlurmJob, TASK_NUMBER_MAX};
+use plan::slurm::{SlurmJob, TASK_NUMBER_MAX};
 use queue::submission::{Dialect, Spec};
 
+mod public;
 mod variables;
 mod words;
 
@@ -109,10 +109,9 @@ pub(crate) fn prepare(
         slurm.umask = Some(umask());
     }
     if let Some(job) = &mut options.slurm {
-        let words = [&spec.script_file].into_iter().chain(&spec.args).map(String::as_str);
-        job.command = shortened(words.collect::<Vec<_>>().join(" "));
-        job.submit_line =
-            submit_line(std::env::args_os().map(|word| word.to_string_lossy().into_owned()), given);
+        job.command = public::line(&[std::slice::from_ref(&spec.script_file), &spec.args].concat());
+        let args = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
+        job.submit_line = public::submit_line(&args.collect::<Vec<_>>());
     }
     if let Err(rejection) = submitter.try_complete(&mut spec, &options)? {
         return Err(refusal(&spec, &in_slurms_terms(&rejection.text), words_for(&rejection.subject)));
@@ -125,24 +124,6 @@ pub(crate) fn prepare(
     }
     check_feasible(submitter, &spec, is_narrowed(given))?;
     Ok((spec, options))
-}
-
-fn shortened(mut line: String) -> String {
-    while line.len() > PATH_MAX {
-        line.pop();
-    }
-    line
-}
-
-/// The command line from the command's name on. Empty for a job of the DRMAA library. All users can read it, so it lacks
-/// the values of `--export`.
-fn submit_line(args: impl Iterator<Item = String>, given: &[Given]) -> String {
-    let args: Vec<String> = args.collect();
-    let is_command =
-        |word: &String| ["sbatch", "srun", "salloc"].iter().any(|name| Path::new(word).ends_with(name));
-    let Some(start) = args.iter().take(2).position(is_command) else { return String::new() };
-    let secrets = given.iter().filter(|(name, value)| *name == "export" && value.contains('='));
-    shortened(secrets.fold(args[start..].join(" "), |line, (_, value)| line.replace(value, "...")))
 }
 
 /// Whether Slurm would add nodes to those of `--nodelist` for the tasks. Here the list fixes the nodes.
@@ -203,17 +184,5 @@ mod tests {
         let known = BTreeMap::from(["low", "Lab", "lab"].map(|name| (name.to_owned(), ())));
         let names = ["LOW", "Lab", "LAB", "Other"].map(|name| known_as(&known, name));
         assert_eq!(names, ["low", "Lab", "lab", "Other"]);
-    }
-
-    #[test]
-    fn the_submit_line_begins_with_the_command_and_has_no_exported_value() {
-        let given = [("export", "ALL,TOKEN=secret".to_owned())];
-        let line = |args: &str| submit_line(args.split(' ').map(str::to_owned), &given);
-        assert_eq!(
-            line("/usr/bin/sbatch --export=ALL,TOKEN=secret a.sh"),
-            "/usr/bin/sbatch --export=... a.sh"
-        );
-        assert_eq!(line("brickyard srun -n 2 sbatch"), "srun -n 2 sbatch");
-        assert_eq!(line("brickyard drmaa"), "");
     }
 }
