@@ -38,6 +38,7 @@
 //! jobs/journal/TERM.PART   append-only log of the active master
 //! jobs/state               snapshot of the queue, replaced by rename
 //! jobs/spool/ID            the submission of a job that has outlasted its claim
+//! jobs/variables/ID        0600: the variables of `qalter -v`
 //! rollback.COUNT/          0700: the held jobs and the lost files of a rollback of the namespace
 //! accounting               one line per finished run
 //! ```

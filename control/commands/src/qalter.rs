@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use files::users;
+use files::{users, version};
 use plan::request::Overrides;
 use plan::{Command, JobId, NewJob, Refusal};
 
@@ -17,7 +17,7 @@ usage: qalter [options] JOB,... | -u USER,...
 Changes jobs: by number, name or pattern. Tasks that run keep their resources and limits.
 
 It takes the options of qsub, except -t, -b, -shell, -C, -V, -now and -sync. An option replaces the job's value whole,
-so -l drops the requests that it does not repeat. All users can read the values of -v.
+so -l drops the requests that it does not repeat.
 
   -ar NONE, -binding none    take a reservation or a binding back
   -h u|o|s        set a hold, as qhold does
@@ -43,6 +43,13 @@ fn qalter(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
         options.variables.keys().for_each(|name| _ = overrides.environment.entry(name.clone()).or_default());
         overrides.is_whole_environment = true;
     }
+    if !overrides.environment.is_empty() {
+        version::require(
+            changes.view.layout.root(),
+            version::SCHEDULER_6,
+            "keeping the values of -v private",
+        )?;
+    }
     for meant in jobs {
         match meant.range {
             Some(_) => changes.fail(format!("denied: single tasks of job {} cannot be changed", meant.job)),
@@ -54,10 +61,19 @@ fn qalter(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
 
 fn alter(changes: &mut Changes, job: JobId, options: &Options, overrides: &Overrides) -> Result<(), Failure> {
     let view = &changes.view;
-    let Some(old) = view.queue.jobs.get(&job).map(|job| job.new.clone()) else {
+    let Some(mut old) = view.queue.jobs.get(&job).map(|job| job.new.clone()) else {
         changes.refuse(job, "modify", Refusal::NoSuchJob, "");
         return Ok(());
     };
+    if let Some(before) = old.overrides.as_mut().filter(|_| !overrides.environment.is_empty()) {
+        match queue::altered::load(&view.layout, job, before) {
+            Err(error) if error.is_denied() => {
+                changes.refuse(job, "modify", Refusal::NotPermitted, "");
+                return Ok(());
+            }
+            loaded => loaded?,
+        }
+    }
     let mut new = old.clone();
     if *overrides != Overrides::default() {
         new.overrides.get_or_insert_default().add(overrides);

@@ -52,7 +52,7 @@ pub(crate) fn overrides(options: &Options, here: &str) -> Overrides {
         interpreter: options.interpreter.clone(),
         notify: options.notify,
         environment: options.variables.iter().filter_map(variable).collect(),
-        is_whole_environment: false,
+        ..Overrides::default()
     }
 }
 

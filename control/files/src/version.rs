@@ -28,6 +28,8 @@ pub const SNAPSHOTS: u16 = 4;
 pub const SCHEDULER_5: u16 = 5;
 /// A directory can have a separate quota for each user.
 pub const SEPARATE_QUOTAS: u16 = 6;
+/// The private file of `qalter -v`, the private revisions of services, and the leases of runs.
+pub const SCHEDULER_6: u16 = 6;
 
 /// The virtual extended attribute in which a mount shows the cluster version.
 pub const ATTRIBUTE: &str = "user.brickyard.cluster_version";

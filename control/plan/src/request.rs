@@ -321,10 +321,13 @@ pub struct Overrides {
     /// `environment` replaces all variables of the submission.
     #[serde(skip_serializing_if = "is_default")]
     pub is_whole_environment: bool,
+    /// The master has moved `environment` into a private file.
+    #[serde(skip_serializing_if = "is_default")]
+    pub has_stored_environment: bool,
 }
 
 impl Overrides {
-    /// Adds later changes, which win.
+    /// Adds later changes, which win. If those have variables, the stored ones must have been loaded.
     pub fn add(&mut self, later: &Overrides) {
         let Overrides {
             cwd,
@@ -336,6 +339,7 @@ impl Overrides {
             notify,
             mut environment,
             is_whole_environment,
+            has_stored_environment,
         } = std::mem::take(self);
         let later = later.clone();
         environment.retain(|_, _| !later.is_whole_environment);
@@ -350,6 +354,7 @@ impl Overrides {
             notify: later.notify.or(notify),
             environment,
             is_whole_environment: is_whole_environment || later.is_whole_environment,
+            has_stored_environment,
         };
     }
 

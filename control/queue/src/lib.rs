@@ -6,6 +6,7 @@
 //! | `jobs/ids/N`, `jobs/spool/N` | [`submission`] | `qsub` |
 //! | `jobs/incoming/cmd.UNIQUE` | [`inbox`] | `q` commands |
 //! | `jobs/ids/N`; `jobs/closed/`, `jobs/first-id` | [`claims`] | `qsub`; master |
+//! | `jobs/variables/N` | [`altered`] | master |
 //! | `jobs/journal/TERM.PART` | [`journal`] | master |
 //! | `hosts/HOST/assign/runs` | [`mailbox`] | master |
 //! | `jobs/reports/` | [`reports`] | agent |
@@ -26,6 +27,7 @@
 //!    each line, and the accounting is plain text.
 
 pub mod accounting;
+pub mod altered;
 pub mod claims;
 pub mod editor;
 pub mod formats;

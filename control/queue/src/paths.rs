@@ -127,6 +127,11 @@ pub trait QueuePaths: Borrow<Layout> {
         self.spool().join(job.to_string())
     }
 
+    /// The variables that `qalter -v` has given to jobs.
+    fn variables(&self) -> PathBuf {
+        self.jobs().join("variables")
+    }
+
     /// The accounting file.
     fn accounting(&self) -> PathBuf {
         self.borrow().root().join("accounting")
@@ -161,6 +166,7 @@ pub fn create(disk: &Disk, layout: &Layout) -> Result<()> {
         layout.rejected(),
         layout.journal(),
         layout.spool(),
+        layout.variables(),
         layout.machines(),
         layout.root().join("bin"),
     ] {

@@ -223,6 +223,7 @@ impl Spec {
             notify,
             environment,
             is_whole_environment,
+            has_stored_environment: _,
         } = overrides.clone();
         self.cwd = cwd.or(self.cwd.take());
         self.stdin = stdin.or(self.stdin.take());

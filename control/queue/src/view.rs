@@ -24,7 +24,7 @@ use crate::limits::SUBMISSION_MAX;
 use crate::message::{COMMAND_PREFIX, HostStatus};
 use crate::paths::QueuePaths;
 use crate::submission::{self, Keys, Spec};
-use crate::{inbox, local_time, recover, tenants};
+use crate::{altered, inbox, local_time, recover, tenants};
 
 /// The hosts as the planner sees them, by name.
 pub type Hosts = BTreeMap<String, Host>;
@@ -170,8 +170,11 @@ impl View {
         let found = if_readable(submission::find(&self.layout, new.id, &new.digest))?.flatten();
         let Some(found) = found else { return Ok(None) };
         let (mut spec, script) = submission::decode(&found.bytes, &self.layout.spooled(new.id))?;
-        spec.take_over(new);
-        Ok(Some((spec, script)))
+        let mut new = new.clone();
+        let loaded = new.overrides.as_mut().map(|overrides| altered::load(&self.layout, new.id, overrides));
+        let is_whole = if_readable(loaded.transpose())?.is_some();
+        spec.take_over(&new);
+        Ok(is_whole.then_some((spec, script)))
     }
 
     /// The last status of each host. A host that has never had an agent has an empty one.

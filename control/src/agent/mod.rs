@@ -275,7 +275,7 @@ impl Agent {
     }
 
     /// Gathers all a run needs, so that its supervisor needs nothing of the mount.
-    fn prepare(&mut self, assignment: Assignment, person: Person) -> Result<(Work, Vec<u8>)> {
+    fn prepare(&mut self, mut assignment: Assignment, person: Person) -> Result<(Work, Vec<u8>)> {
         let key = assignment.key;
         let path = self.layout.spooled(key.job);
         let refuse = |reason: &str| Error::Format { path: shown(&path), reason: reason.to_owned() };
@@ -288,6 +288,9 @@ impl Agent {
         let found =
             found.ok_or_else(|| refuse("it is missing, or it isn't the submission that was accepted"))?;
         let (mut spec, script) = submission::decode(&found.bytes, &path)?;
+        if let Some(overrides) = &mut assignment.grant.overrides {
+            queue::altered::load(&self.layout, key.job, overrides)?;
+        }
         assignment.grant.alter(&mut spec);
         if spec.tasks().index(key.task).is_none() {
             return Err(refuse("it has no such task"));

@@ -139,9 +139,19 @@ impl Master {
         Ok(sweeper)
     }
 
+    /// Removes the variables of the jobs that are over, and unfinished files.
+    fn sweep_variables(&mut self) -> Result<()> {
+        let mut names = files::disk::names(&self.layout.variables())?;
+        names.retain(|name| !name.parse().is_ok_and(|job| self.queue.jobs.contains_key(&JobId(job))));
+        names.iter().try_for_each(|name| self.discard(&self.layout.variables().join(name)))
+    }
+
     fn begin_pass(&mut self, mut sweeper: Sweeper, now: Instant) -> Result<()> {
         let has_streams = is_due(&mut self.cleanup.streams_due, STREAMS_EVERY, now);
         let has_machines = is_due(&mut self.cleanup.machines_due, MACHINES_EVERY, now);
+        if has_streams {
+            self.sweep_variables()?;
+        }
         let pass = Pass {
             now,
             rollbacks: self.rollbacks,
@@ -200,6 +210,19 @@ mod tests {
         }
         master.sweep(Instant::now() + STEPS_EVERY).unwrap();
         assert_eq!(files::disk::names(&dir).unwrap(), ["1.1.1"]);
+    }
+
+    #[test]
+    fn the_variables_of_a_job_are_removed_after_its_end() {
+        let (_dir, layout) = cluster();
+        let mut master = Master::for_test(&layout, files::disk::Disk::default()).unwrap();
+        submit(&layout);
+        master.scan().unwrap();
+        for job in ["1", "2"] {
+            std::fs::write(layout.variables().join(job), "").unwrap();
+        }
+        master.sweep(Instant::now() + STREAMS_EVERY).unwrap();
+        assert_eq!(files::disk::names(&layout.variables()).unwrap(), ["1"]);
     }
 
     #[test]

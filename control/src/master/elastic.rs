@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use files::layout::Layout;
 use files::names::HostNames;
 use files::sealed::{self, Kind};
-use files::version::SCHEDULER_5;
+use files::version::{SCHEDULER_5, SCHEDULER_6};
 use files::{At, Result};
 use plan::config::elastic::Elastic;
 use plan::elastic::shortage;
@@ -30,8 +30,9 @@ use super::Master;
 use super::provider::{self, Task};
 
 const FILE: &str = "elastic";
-/// Version 2 has the same content. It shuts out a master of release 0.3.0, which would drop the new fields of the journal.
-const KIND: Kind = Kind { name: "elastic", version: 2 };
+/// All versions have the same content. Version 2 shuts out a master of release 0.3.0 and version 3 one of 0.4.0, which would
+/// drop the new fields of the journal.
+const KIND: Kind = Kind { name: "elastic", version: 3 };
 /// After a provider's failure, its queue starts no node and repeats no stop for this long.
 const PAUSE: Duration = Duration::from_secs(30);
 
@@ -83,13 +84,17 @@ fn hosts_of<'a>(node: &'a str, agents: &'a HostNames) -> Vec<&'a str> {
 
 impl Master {
     fn save_nodes(&self) -> Result<()> {
-        let version = if self.cluster_version >= SCHEDULER_5 { KIND.version } else { 1 };
+        let version = match self.cluster_version {
+            SCHEDULER_6.. => KIND.version,
+            SCHEDULER_5 => 2,
+            _ => 1,
+        };
         let bytes = sealed::seal_json(Kind { version, ..KIND }, &self.nodes.phases)?;
         self.disk.publish(&self.layout.machines(), FILE, &bytes, 0o644)?;
         self.disk.sync_dir(&self.layout.machines())
     }
 
-    /// Comes before the first record in format 5. Every master reads this file at its start, and no other program does.
+    /// Comes before the first record with newer fields. Every master reads this file at its start, and no other program does.
     pub(super) fn shut_out_older_masters(&self) -> Result<()> {
         if self.cluster_version >= SCHEDULER_5 { self.save_nodes() } else { Ok(()) }
     }

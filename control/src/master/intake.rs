@@ -10,7 +10,7 @@ use files::sealed::MESSAGE_MAX;
 use files::watch::Changes;
 use files::{At, Error, Result, disk, shown, version};
 use plan::ids::plain_number;
-use plan::{Actor, Command, JobId, NewJob, Queue, Refusal, admission};
+use plan::{Actor, Command, JobId, NewJob, Queue, Record, Refusal, admission};
 use queue::limits::{ID_WINDOW, SUBMISSION_MAX};
 use queue::message::COMMAND_PREFIX;
 use queue::paths::QueuePaths;
@@ -185,15 +185,25 @@ impl Master {
         let actor = self.actor(uid);
         self.take_submissions_named_by(commands, &actor)?;
         for command in commands {
+            // The log must not have the whole command, which may hold variables.
+            let job = job_named_by(command);
             match self.queue.decide(command, &actor, &self.settings, now_ms()) {
+                Ok(Record::Altered(new)) => self.alter(new)?,
                 Ok(record) => self.decide(record)?,
-                Err(Refusal::NotPermitted) => {
-                    tracing::warn!(by = actor.name, ?command, "refused: not permitted")
-                }
-                Err(refusal) => tracing::debug!(by = actor.name, ?command, ?refusal, "nothing to do"),
+                Err(Refusal::NotPermitted) => tracing::warn!(by = actor.name, ?job, "refused: not permitted"),
+                Err(refusal) => tracing::debug!(by = actor.name, ?job, ?refusal, "nothing to do"),
             }
         }
         Ok(())
+    }
+
+    /// Changes a job, and keeps its variables out of the journal. Below version 6, only an older `qalter` sends any.
+    fn alter(&mut self, mut new: NewJob) -> Result<()> {
+        self.follow_cluster_version()?;
+        if self.cluster_version >= version::SCHEDULER_6 {
+            queue::altered::store(&self.disk, &self.layout, &mut new)?;
+        }
+        self.decide(Record::Altered(new))
     }
 
     /// A command may be about a submission that a listing has missed, or that waits behind its owner's others.

@@ -16,6 +16,7 @@ pub const TESTS: &[(&str, fn())] = &[
     ("job_control::prolog_and_epilog_frame_the_job", prolog_and_epilog_frame_the_job),
     ("job_control::a_job_is_killed_before_its_shepherd", a_job_is_killed_before_its_shepherd),
     ("job_control::a_job_is_as_private_as_its_submitter", a_job_is_as_private_as_its_submitter),
+    ("job_control::no_public_file_has_a_value_of_a_variable", no_public_file_has_a_value_of_a_variable),
     ("job_control::a_job_saves_its_state_and_moves", a_job_saves_its_state_and_moves),
     ("job_control::mail_goes_through_sendmail", mail_goes_through_sendmail),
     ("job_control::a_greylisted_message_comes_later_and_once", a_greylisted_message_comes_later_and_once),
@@ -112,6 +113,36 @@ fn a_job_is_as_private_as_its_submitter() {
     }
     c.ok("id=$(qsub -terse -h -cwd -o copy -b y umask); umask 077; qresub $id");
     c.wait_text("copy", "0077\n");
+}
+
+fn no_public_file_has_a_value_of_a_variable() {
+    let mut c = Cluster::stock(2);
+    let root = c.root().display().to_string();
+    let search = format!(
+        "find {root} -type l -lname '*secret*'; find {root} -type f -perm -o=r -exec grep -l secret {{}} + || true"
+    );
+    let id = c.submit(&["-h", "-v", "A=secret-1", "-o", "out"], "echo $A $B $C\n");
+    for (options, times) in [("-v B=secret-2,C=old", 1), ("-v C=secret-3", 2), ("-N renamed", 3)] {
+        c.ok(&format!("qalter {options} {id}"));
+        let count = format!("cat {root}/jobs/journal/* | grep -c has_stored_environment || true");
+        eventually("the master has the change", || (c.ok(&count) == format!("{times}\n")).then_some(()));
+    }
+    assert!(c.ok(&format!("qstat -j {id}")).contains("B=secret-2"));
+    c.ok(&format!("qresub -o copy -v A=secret-4 {id}"));
+    c.wait_text("copy", "secret-4 secret-2 secret-3\n");
+    c.ok("srun --exp ALL,A=secret true; sbatch -W --wrap 'A=secret true'; qsub -sync y -cwd -b y 'A=secret true'");
+    assert_eq!(c.ok(&search), "");
+    c.kill_master();
+    c.start_master();
+    c.ok(&format!("qrls {id}"));
+    c.wait_text("out", "secret-1 secret-2 secret-3\n");
+    c.wait_accounted(id, 1);
+    assert_eq!(c.ok(&search), "");
+
+    let id = c.submit(&["-h"], "true\n");
+    files::version::simulate(&c.root(), 5).unwrap();
+    let said = c.sh(&format!("qalter -v A=secret {id}"));
+    assert!(said.code == 1 && said.err.contains("needs cluster version 6"), "{said:?}");
 }
 
 fn a_job_saves_its_state_and_moves() {
