@@ -85,7 +85,8 @@ fn create(path: &Path) -> Result<()> {
 /// the last case.
 pub fn add(root: &Path, name: &str, source: &Path, replace: bool) -> Result<Status> {
     let (disk, files, (access, text)) = (Disk::default(), open(root, name)?, Access::with_text(source)?);
-    Spec::parse(&text, source)?;
+    let spec = Spec::parse(&text, source)?;
+    let access = if spec.environment.is_empty() { access } else { Access::private() };
     let is_new = !exists(&files.file())?;
     if !is_new && !replace {
         return Err(Error::Config(format!("the service {name} exists: give --replace to change it")));
@@ -95,6 +96,7 @@ pub fn add(root: &Path, name: &str, source: &Path, replace: bool) -> Result<Stat
         disk.remove(&files.dir().join(STOPPED))?;
     }
     files.install(&text, &access)?;
+    files.conceal(&spec)?;
     forget_failures(&files)?;
     if files.orders()?.stopped { status::read(&files) } else { wait_until_up(&files) }
 }

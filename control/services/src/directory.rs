@@ -3,6 +3,7 @@
 //! ```text
 //! services/NAME.toml                  the definition
 //! services/NAME/accepted.toml         the last valid definition, used while NAME.toml has a mistake
+//! services/NAME/outline.toml          what all users may know of a definition that has an environment
 //! services/NAME/members               "HOST ADDRESS" for each instance that is up
 //! services/NAME/stopped               exists between `service stop` and `service start`
 //! services/NAME/move,FROM,TO          a move in progress
@@ -10,17 +11,21 @@
 //! services/NAME/locks/I               0600: the guarded lock of instance I
 //! services/NAME/locks/I.host          a symbolic link whose target is the last host that ran it
 //! services/NAME/instances/I,HOST,ADDRESS,STATE,REVISION    the presence entry of a supervisor with an instance
+//! services/NAME/revisions/I           in a directory of mode 0700: a symbolic link to the revision that instance I runs
 //! services/NAME/standby/HOST          the presence entry of one without
 //! ```
 //!
 //! Failover depends on names and locks only, so it works while all bricks are full.
 //!
-//! The definition may hold secrets. `accepted.toml` and `failed,HOST` have no reader that it lacks.
+//! The definition may hold secrets. `accepted.toml` and `failed,HOST` have no reader that it lacks. One that has an
+//! environment is closed to other users (`an_environment_is_closed_wherever_it_is`).
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::fs::Permissions;
 use std::io::Write;
 use std::net::Ipv4Addr;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use files::access::Access;
@@ -35,6 +40,7 @@ use crate::spec::Spec;
 
 const SUFFIX: &str = ".toml";
 const ACCEPTED: &str = "accepted.toml";
+const OUTLINE: &str = "outline.toml";
 const FAILED: &str = "failed";
 pub(crate) const MEMBERS: &str = "members";
 pub(crate) const STOPPED: &str = "stopped";
@@ -99,6 +105,9 @@ impl fmt::Display for State {
     }
 }
 
+/// Stands for the revision in an entry's name, by which any user could test guesses of a password.
+pub(crate) const HIDDEN_REVISION: u32 = 0;
+
 /// A name in `instances/`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Entry {
@@ -107,7 +116,7 @@ pub(crate) struct Entry {
     /// The host's own address.
     pub address: String,
     pub state: State,
-    /// See [`Spec::revision`].
+    /// [`HIDDEN_REVISION`], or [`Spec::revision`] below cluster version 6.
     pub revision: u32,
 }
 
@@ -187,6 +196,9 @@ impl Files {
     pub fn standby(&self) -> PathBuf {
         self.dir().join("standby")
     }
+    fn revisions(&self) -> PathBuf {
+        self.dir().join("revisions")
+    }
     pub fn entry(&self, Entry { number, host, address, state, revision }: &Entry) -> PathBuf {
         self.instances().join(format!("{number},{host},{address},{state},{revision}"))
     }
@@ -232,11 +244,54 @@ impl Files {
         Ok(())
     }
 
+    /// Closes the files that may have a definition's environment to other users, and publishes its outline in their place.
+    pub fn conceal(&self, spec: &Spec) -> Result<()> {
+        if spec.environment.is_empty() {
+            return Disk::default().remove(&self.dir().join(OUTLINE));
+        }
+        let failures = self.orders()?.failed.into_iter().map(|host| self.failure(&host));
+        for path in [self.file(), self.dir().join(ACCEPTED)].into_iter().chain(failures) {
+            if disk::optional(Access::of(&path))?.is_some_and(|access| !access.is_closed_to_others()) {
+                std::fs::set_permissions(&path, Permissions::from_mode(0o600))
+                    .at("set the mode of", &path)?;
+            }
+        }
+        self.make_directories()?;
+        self.update(OUTLINE, &spec.outline(), 0o644)
+    }
+
+    /// The outline of a definition that has an environment.
+    pub fn outline(&self) -> Result<Option<Spec>> {
+        self.read(OUTLINE)?.map(|text| Spec::parse(&text, &self.dir().join(OUTLINE))).transpose()
+    }
+
+    /// Records which revision an instance runs. The caller holds its lock.
+    pub fn record_revision(&self, number: u32, revision: u32) -> Result<()> {
+        let disk = Disk::default();
+        let path = self.revisions().join(number.to_string());
+        disk.make_dir(&self.revisions(), 0o700)?;
+        disk.remove(&path)?;
+        std::os::unix::fs::symlink(revision.to_string(), &path).at("create", &path)
+    }
+
+    /// Whether an instance runs a definition. True for a user who may not find out.
+    pub fn is_current(&self, entry: &Entry, spec: &Spec) -> Result<bool> {
+        if entry.revision != HIDDEN_REVISION {
+            return Ok(entry.revision == spec.revision());
+        }
+        let path = self.revisions().join(entry.number.to_string());
+        match disk::optional(std::fs::read_link(&path).at("read", &path)) {
+            Err(error) if error.is_denied() => Ok(true),
+            recorded => Ok(recorded? == Some(spec.revision().to_string().into())),
+        }
+    }
+
     /// The access for a file that repeats a part of the definition in force. While the service file has a mistake, a reader
     /// must be admitted both by it and by the last valid one.
     fn access_for_copies(&self, valid: &Valid) -> Result<Access> {
         let (then, now) = (valid.access.for_copy(), Access::of(&self.file())?.for_copy());
-        Ok(if now == then || now.is_public() { then } else { Access::private() })
+        let is_exposed = !valid.spec.environment.is_empty() && !then.is_closed_to_others();
+        Ok(if !is_exposed && (now == then || now.is_public()) { then } else { Access::private() })
     }
 
     /// Keeps a valid definition's text for the time when the file has a mistake.
@@ -385,6 +440,45 @@ mod tests {
             let copies = [files.dir().join(ACCEPTED), files.failure("a")];
             assert_eq!(copies.map(|path| mode_of(&path)), [expected; 2], "{text}, {mode:o}");
         }
+    }
+
+    #[test]
+    fn an_environment_is_closed_wherever_it_is() {
+        let (_dir, layout) = cluster();
+        let files = Files::new(&layout, "db").unwrap();
+        files.make_directories().unwrap();
+        let text =
+            "command = 'secret'\nhosts = ['a', 'b']\naddress = '10.0.0.9/24'\n[environment]\nA = 'secret'";
+        let paths = [files.file(), files.dir().join(ACCEPTED), files.failure("a")];
+        for (mode, expected) in [(0o644, 0o600), (0o664, 0o600), (0o640, 0o640)] {
+            paths.iter().for_each(|path| files::publish(path, text.as_bytes(), mode).unwrap());
+            let valid = files.definition().unwrap().valid.unwrap();
+            files.conceal(&valid.spec).unwrap();
+            assert_eq!(paths.each_ref().map(|path| mode_of(path)), [expected; 3]);
+            files.accept(&valid).unwrap();
+            assert_eq!(mode_of(&paths[1]), expected);
+            let outline = files.outline().unwrap().unwrap();
+            assert_eq!((outline.hosts, outline.address), (valid.spec.hosts, valid.spec.address));
+        }
+        assert!(!files.read(OUTLINE).unwrap().unwrap().contains("secret"));
+        files.conceal(&Spec::parse("command = 'x'", &paths[0]).unwrap()).unwrap();
+        assert!(files.outline().unwrap().is_none());
+    }
+
+    #[test]
+    fn a_revision_is_recorded_in_private() {
+        let (_dir, layout) = cluster();
+        let files = Files::new(&layout, "db").unwrap();
+        files.make_directories().unwrap();
+        let specs = ["a", "b"].map(|value| {
+            Spec::parse(&format!("command = 'x'\nenvironment.A = '{value}'"), &files.file()).unwrap()
+        });
+        let entry = Entry::parse("0,a,10.0.0.1,up,0").unwrap();
+        for (spec, expected) in specs.iter().zip([[true, false], [false, true]]) {
+            files.record_revision(0, spec.revision()).unwrap();
+            assert_eq!(specs.each_ref().map(|spec| files.is_current(&entry, spec).unwrap()), expected);
+        }
+        assert_eq!(mode_of(&files.revisions()), 0o700);
     }
 
     #[test]

@@ -50,6 +50,8 @@ pub(crate) struct Instance {
     held: HeldLock,
     tree: Arc<ProcessTree>,
     pub entry: Entry,
+    /// The [`Spec::revision`] that it runs.
+    pub revision: u32,
     /// When the command failed, within the restart window.
     failures: VecDeque<Instant>,
     warn_once: WarnOnce,
@@ -72,7 +74,7 @@ impl Instance {
         let (host, revision) = (config.host.clone(), spec.revision());
         let entry = Entry { number, host, address, state: State::Starting, revision };
         let (failures, warn_once) = Default::default();
-        Instance { running: None, floating: None, held, tree, entry, failures, warn_once }
+        Instance { running: None, floating: None, held, tree, entry, revision, failures, warn_once }
     }
 
     /// Descriptors that become readable when [`Instance::tend`] has something to do.

@@ -24,7 +24,7 @@ pub fn manage(config: &ManagerConfig) -> Result<Background> {
 
 struct Supervisors {
     config: ManagerConfig,
-    /// Not pinned: this thread only reads, and it outlasts a restart of the mount.
+    /// Not pinned: this thread relies on no lock, and it outlasts a restart of the mount.
     layout: Layout,
     wanted: BTreeSet<String>,
     /// When each service was last wanted, for at most [`UNWANTED_FOR`].
@@ -91,6 +91,14 @@ impl Supervisors {
                 let mut warn_once = self.mistakes.remove(&name).unwrap_or_default();
                 warn_once.warn(effect, &mistake);
                 mistakes.insert(name.clone(), warn_once);
+            }
+            if let Some(Valid { spec, .. }) = &valid
+                && let Err(error) = Files::new(&self.layout, &name)?.conceal(spec)
+            {
+                mistakes
+                    .entry(name.clone())
+                    .or_default()
+                    .warn("users may see a service's environment", &error);
             }
             if valid
                 .is_some_and(|Valid { spec, .. }| spec.may_run_on(host) || spec.on_change_for(host).is_some())

@@ -168,6 +168,14 @@ impl Spec {
         crc32c::crc32c(format!("{parts:?}").as_bytes())
     }
 
+    /// A service file with only the keys that a service's state depends on.
+    pub fn outline(&self) -> String {
+        let hosts = self.hosts.iter().map(|hosts| format!("hosts = {:?}\n", Vec::from_iter(hosts)));
+        let address = self.address.map(|address| format!("address = \"{address}\"\n"));
+        let optional: String = hosts.chain(address).collect();
+        format!("command = \"...\"\ninstances = {}\n{optional}", self.instances)
+    }
+
     pub fn may_run_on(&self, host: &str) -> bool {
         self.hosts.as_ref().is_none_or(|hosts| is_among(host, hosts))
     }

@@ -48,7 +48,7 @@ pub struct Instance {
     pub host: String,
     /// What it is doing.
     pub state: State,
-    /// Whether it runs the definition that is in force.
+    /// Whether it runs the definition that is in force. True for a user who may not find out.
     pub current: bool,
 }
 
@@ -71,7 +71,7 @@ pub struct Status {
     pub address: Option<String>,
     /// What is wrong with its file.
     pub error: Option<String>,
-    /// The text of the definition that is in force.
+    /// The text of the definition that is in force, if this user may read it.
     pub definition: Option<String>,
     #[serde(skip)]
     pub(crate) spec: Option<Spec>,
@@ -109,9 +109,19 @@ pub(crate) fn open(root: &Path, name: &str) -> Result<Files> {
 pub(crate) fn read(files: &Files) -> Result<Status> {
     let missing =
         || Error::Config(format!("there is no service {}: see `brickyard service list`", files.name));
-    let definition = disk::optional(files.definition())?.ok_or_else(missing)?;
-    let mut status = Status::invalid(&files.name, definition.mistake.as_ref());
+    let definition = match disk::optional(files.definition()) {
+        Err(error) if error.is_denied() => {
+            return complete(files, files.outline()?.ok_or(error)?, Status::invalid(&files.name, None));
+        }
+        found => found?.ok_or_else(missing)?,
+    };
+    let status = Status::invalid(&files.name, definition.mistake.as_ref());
     let Some(Valid { spec, text, .. }) = definition.valid else { return Ok(status) };
+    complete(files, spec, Status { definition: Some(text), ..status })
+}
+
+/// Adds the state of a service that has a valid definition.
+fn complete(files: &Files, spec: Spec, mut status: Status) -> Result<Status> {
     let orders = files.orders()?;
     for host in orders.failed.iter().filter(|host| spec.may_run_on(host)) {
         let reason = files.reason_of_failure(host)?.unwrap_or_default();
@@ -119,10 +129,14 @@ pub(crate) fn read(files: &Files) -> Result<Status> {
     }
     status.standby = presence::alive(&files.standby())?;
     status.standby.retain(|host| spec.may_run_on(host) && !orders.failed.contains(host));
-    for Entry { number, host, state, revision, .. } in
-        presence::alive(&files.instances())?.iter().filter_map(|name| Entry::parse(name))
-    {
-        status.instances.push(Instance { number, host, state, current: revision == spec.revision() });
+    for entry in presence::alive(&files.instances())?.iter().filter_map(|name| Entry::parse(name)) {
+        let current = status.definition.is_none() || files.is_current(&entry, &spec)?;
+        status.instances.push(Instance {
+            number: entry.number,
+            host: entry.host,
+            state: entry.state,
+            current,
+        });
     }
     status.instances.sort_by_key(|instance| instance.number);
     status.state = match status.up() {
@@ -134,7 +148,7 @@ pub(crate) fn read(files: &Files) -> Result<Status> {
         _ => Condition::Up,
     };
     let (wanted, address) = (spec.instances, spec.address.map(|address| address.to_string()));
-    Ok(Status { wanted, address, definition: Some(text), spec: Some(spec), ..status })
+    Ok(Status { wanted, address, spec: Some(spec), ..status })
 }
 
 /// One service.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use files::disk::{self, Disk};
 use files::layout::Layout;
 use files::watch::{Changes, Interest, POLL, Watch};
-use files::{At, Error, Result, Stop, WarnOnce};
+use files::{At, Error, Result, Stop, WarnOnce, version};
 use ha::ProcessTree;
 use ha::contender::Contender;
 use ha::failover::FailoverFile;
@@ -18,7 +18,7 @@ use ha::hook::{self, Event};
 use ha::presence::Presence;
 
 use crate::config::Config;
-use crate::directory::{Entry, Files, Move, Orders, State};
+use crate::directory::{Entry, Files, HIDDEN_REVISION, Move, Orders, State};
 use crate::instance::{End, Instance};
 use crate::members::{self, OnChange};
 use crate::paths::ServicePaths;
@@ -265,20 +265,21 @@ impl<'a> Supervisor<'a> {
     }
 
     /// Why the instance has to stop although it works.
-    fn reason_to_release(&self, own: &Entry) -> Option<&'static str> {
+    fn reason_to_release(&self, instance: &Instance) -> Option<&'static str> {
+        let own = &instance.entry;
         let reasons = [
             (self.orders.stopped, "it was stopped"),
             (self.orders.moving.as_ref().is_some_and(|Move { from, .. }| *from == own.host), "it is moved"),
             (!self.spec.may_run_on(&own.host), "this host is no longer among its hosts"),
             (own.number >= self.spec.instances, "it has fewer instances now"),
-            (own.revision != self.spec.revision(), "its definition has changed"),
+            (instance.revision != self.spec.revision(), "its definition has changed"),
         ];
         reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
     }
 
     /// Returns the loss of the lock. This process is fenced then, and has to begin again.
     fn tend_instance(&mut self) -> Option<Loss> {
-        if let Some(reason) = self.reason_to_release(&self.instance.as_ref()?.entry) {
+        if let Some(reason) = self.reason_to_release(self.instance.as_ref()?) {
             self.release(reason);
             // So that this host is the first to contend after a change of the definition.
             self.outdated = true;
@@ -321,6 +322,12 @@ impl<'a> Supervisor<'a> {
     }
 
     fn show_state(&mut self) -> Result<()> {
+        if let Some(instance) = self.instance.as_mut().filter(|own| own.entry.revision == own.revision)
+            && version::allows(self.files.layout.root(), version::SCHEDULER_6)?
+        {
+            self.files.record_revision(instance.entry.number, instance.revision)?;
+            instance.entry.revision = HIDDEN_REVISION;
+        }
         self.presence.rename(match &self.instance {
             Some(instance) => self.files.entry(&instance.entry),
             None => self.files.standby().join(&self.config.host),

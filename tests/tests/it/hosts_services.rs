@@ -213,6 +213,10 @@ fn a_bad_file_and_a_command_that_exits_are_explained() -> Result<()> {
     let as_nobody = "setpriv --reuid=65534 --regid=65534 --clear-groups brickyard service";
     let list = client.sh(&format!("chmod 600 {ROOT}/services/away.toml; {as_nobody} list"))?;
     ensure!(list.contains("unreadable") && list.contains("good"), "{list}");
+    let shown = client.sh(&format!("{as_nobody} show good; ls {ROOT}/services/good/instances"))?;
+    ensure!(shown.starts_with("good: up") && !shown.contains("WORD") && shown.ends_with(",up,0"), "{shown}");
+    client.sh(&format!("cd {ROOT}/services; cat good.toml >new; chmod 644 new; mv new good.toml"))?;
+    client.until(&format!("stat -c %a {ROOT}/services/good.toml"), "600")?;
     ensure!(client.refusal(&format!("{as_nobody} stop good"))?.contains("needs root"));
     ensure!(client.refusal("brickyard service move good node1")?.contains("node1 is not among its hosts"));
     fleet.finish()
