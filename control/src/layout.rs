@@ -19,6 +19,7 @@
 //! hosts/HOST/lock          0600: the guarded lock of the host's agent
 //! hosts/HOST/usage         what its runs have used so far: see `queue::usage`
 //! hosts/HOST/assign/       runs: the mailbox; ping: send a heartbeat                     (from the master)
+//!                          down: its runs' leases are not renewed                        (from the master)
 //!                          RUN.lock: the guarded lock of a rerunnable run                (from its shepherd)
 //! status/HOST              what the host has, and its heartbeat; replaced by rename
 //! metrics/                 see `monitor`

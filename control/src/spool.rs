@@ -93,6 +93,9 @@ pub(crate) struct Work {
     /// See [`Assignment::rerun`](queue::message::Assignment::rerun).
     #[serde(default)]
     pub rerun: bool,
+    /// The first lease of a run that is not rerunnable.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lease: Option<ha::failover::Lease>,
     #[serde(default)]
     pub grant: Grant,
     pub spec: Spec,

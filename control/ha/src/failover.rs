@@ -8,7 +8,7 @@ use files::disk::{self, Disk};
 use files::layout::{Layout, create_once};
 use files::text_file::{self, duration};
 use files::{Error, Result, WarnOnce, saved};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 /// Its name in `config/`.
 pub(crate) const FILE: &str = "failover.toml";
@@ -24,7 +24,7 @@ pub(crate) const DEFAULT: &str = "\
 lock_timeout = \"5s\"
 # A host is down after this long without a heartbeat. Its rerunnable jobs are then queued again.
 host_timeout = \"30s\"
-# The other jobs of a host are accounted as lost after it has been silent for this long.
+# The other jobs of a host are fenced and accounted as lost after it has been down for this long.
 lost_after = \"10min\"
 # A shell command that runs at each failover. BRICKYARD_EVENT and BRICKYARD_MESSAGE say what happened.
 #notify = 'echo \"$BRICKYARD_MESSAGE\" | mail -s \"$BRICKYARD_EVENT\" root'
@@ -58,7 +58,31 @@ impl Default for Failover {
     }
 }
 
+/// The time in which a run that is not rerunnable may change the filesystem. Both fields count from the host's boot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lease {
+    /// When its renewal is due.
+    pub renew_at: Duration,
+    /// When it ends.
+    pub until: Duration,
+}
+
 impl Failover {
+    fn lease_period(&self) -> Duration {
+        (self.lost_after / 60).max(Duration::from_secs(1))
+    }
+
+    /// A lease that outlasts an outage of `lost_after`, with a period to spare before it and one after it.
+    pub fn lease_from_now(&self) -> Lease {
+        let renew_at = files::clock::uptime() + self.lease_period();
+        Lease { renew_at, until: renew_at + self.lost_after + self.lease_period() }
+    }
+
+    /// The time after which a lease has ended by any host's clock.
+    pub fn lease_is_over_after(&self) -> Duration {
+        self.lost_after + 3 * self.lease_period()
+    }
+
     /// The time between two heartbeats of an agent. A host without jobs sends fewer, if the timeout leaves room for that.
     pub fn host_heartbeat(&self, is_idle: bool) -> Duration {
         const BUSY: Duration = Duration::from_secs(5);

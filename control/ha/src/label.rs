@@ -3,7 +3,9 @@
 //! The label is the name of an empty memory file, which becomes the standard input. It ends with its process, and needs
 //! neither cgroups nor a request to a mount.
 
-use rustix::fs::{MemfdFlags, SealFlags};
+use std::time::Duration;
+
+use rustix::fs::{MemfdFlags, SealFlags, Timespec, Timestamps};
 
 /// Labels this process as the shepherd of a task.
 pub fn set_job(number: u64, task: u64) {
@@ -13,6 +15,15 @@ pub fn set_job(number: u64, task: u64) {
 /// Labels this process as the supervisor of a VM.
 pub fn set_vm(name: &str) {
     set(&format!("brickyard vm {name}"));
+}
+
+/// Makes the mounts refuse the changes of this shepherd's descendants from a time since boot on
+/// (`fs-client/src/mount/guards.rs`). The label's mtime holds its milliseconds as negative seconds, which no clock gives.
+pub fn set_deadline(deadline: Duration) -> std::io::Result<()> {
+    // This fails if the standard input is no label.
+    rustix::fs::fcntl_get_seals(std::io::stdin())?;
+    let time = Timespec { tv_sec: -i64::try_from(deadline.as_millis()).unwrap_or(i64::MAX), tv_nsec: 0 };
+    Ok(rustix::fs::futimens(std::io::stdin(), &Timestamps { last_access: time, last_modification: time })?)
 }
 
 fn set(label: &str) {

@@ -16,6 +16,8 @@ pub use crate::paths::{JOB_PREFIX, LOCK_SUFFIX};
 pub const COMMAND_PREFIX: &str = "cmd.";
 /// A file among a host's assignments that asks its agent for a heartbeat.
 pub const PING: &str = "ping";
+/// A file among a host's assignments that ends the renewal of its runs' leases.
+pub const DOWN: &str = "down";
 
 /// The format of [`Report`]. Version 2 adds `peak_bytes`.
 pub(crate) const REPORT: Kind = Kind { name: "report", version: 2 };

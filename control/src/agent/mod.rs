@@ -47,6 +47,7 @@ use files::progress::Progress;
 use files::users::{self, Person};
 use files::watch::{Changes, POLL};
 use files::{At, Error, Result, shown};
+use ha::failover::{FailoverFile, Lease};
 use plan::record::failed;
 use plan::{Exit, Order, RunKey};
 use queue::heartbeat::Repeater;
@@ -109,6 +110,9 @@ pub(crate) struct Agent {
     is_recovered: bool,
     /// The mount makes each change of a name durable at once, because this process has a guarded lock.
     is_guarded: bool,
+    failover: FailoverFile,
+    /// The lease for the runs that this round takes.
+    lease: Option<Lease>,
     /// When each run that is offered ahead was first seen.
     ahead_since: BTreeMap<RunKey, Instant>,
     /// The last submission that was read, with its digest. The tasks of an array share it.
@@ -151,6 +155,8 @@ impl Agent {
             runs,
             is_recovered: false,
             is_guarded: false,
+            failover: FailoverFile::default(),
+            lease: None,
             ahead_since,
             submission,
             deferred,
@@ -312,6 +318,7 @@ impl Agent {
             root: root.to_string_lossy().into_owned(),
             cluster: self.spool.cluster()?,
             rerun: assignment.rerun,
+            lease: self.lease.filter(|_| !assignment.rerun),
             grant: assignment.grant,
             spec,
             is_offered: true,

@@ -9,9 +9,11 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use files::clock::now_ms;
-use files::{Error, Result, disk};
+use files::layout::exists;
+use files::{Error, Result, disk, version};
 use plan::{Exit, Order, RunKey};
 use queue::mailbox::{Offer, State};
+use queue::message::DOWN;
 use queue::paths::QueuePaths;
 use queue::reports::{self, Batch, End};
 
@@ -82,6 +84,9 @@ impl Agent {
             |(key, _): &(RunKey, &State<Box<Offer>>)| !self.runs.contains_key(key) && self.is_due(*key);
         let mut new: Vec<_> =
             self.inbox.offered().filter(is_new).map(|(key, state)| (key, state.clone())).collect();
+        if new.is_empty() || !self.begin_lease()? {
+            return Ok(Vec::new());
+        }
         new.sort_by_key(|(_, state)| if let State::Offered(offer) = state { offer.turn } else { None });
         let (mut taken, wait) = (Vec::new(), Duration::from_millis(self.config.ahead_wait_ms));
         for (key, state) in new {
@@ -116,6 +121,14 @@ impl Agent {
             }
         }
         Ok(taken)
+    }
+
+    /// Sets the lease for the runs that are taken next. False while the master has marked this host as down.
+    fn begin_lease(&mut self) -> Result<bool> {
+        // Without guards, no other host shares the filesystem, or it cannot fence a run.
+        let has_leases = self.is_guarded && version::allows(self.layout.root(), version::SCHEDULER_6)?;
+        self.lease = has_leases.then(|| self.failover.now.lease_from_now());
+        Ok(!has_leases || !exists(&self.inbox.dir.join(DOWN))?)
     }
 
     /// A run of this lane whose place is free, and whose end is yet to be reported.

@@ -13,7 +13,6 @@ use files::{At, Error, Result, Stop, WarnOnce, rollback, shown};
 use ha::attributes::Reach;
 use ha::background::Background;
 use ha::contender::{self, Contender};
-use ha::failover::FailoverFile;
 use ha::held::{self, HeldLock, Loss, Terms};
 use monitor::sampler::Sampler;
 use monitor::{custom, export};
@@ -195,8 +194,8 @@ impl Process<'_> {
         let mut agent = Agent::open(self.config.clone(), layout.clone(), disk, self.spool.clone())?;
         agent.is_guarded = held.is_guarded();
         agent.inbox.newest = self.newest_mailbox;
-        let (mut failover, mut clock) = (FailoverFile::default(), SteadyClock::start());
-        agent.start_repeater(failover.now.host_heartbeat(true), progress.clone())?;
+        let mut clock = SteadyClock::start();
+        agent.start_repeater(agent.failover.now.host_heartbeat(true), progress.clone())?;
         let (mut changes, mut next_beat) = (Changes::everything(), Instant::now());
         let mut meter = vm::host::Meter::new(&self.config.for_managers());
         let (mut workstation, sampler) = (
@@ -216,8 +215,8 @@ impl Process<'_> {
                 return Err(std::io::Error::other(Loss::RolledBack.to_string())).at("use", layout.root());
             }
             if changes.touches(&Dir::Config) {
-                failover.reload(layout)?;
-                let longest_period = failover.now.host_heartbeat(true);
+                agent.failover.reload(layout)?;
+                let longest_period = agent.failover.now.host_heartbeat(true);
                 agent.repeater.iter().for_each(|repeater| repeater.set_period(longest_period));
                 next_beat = next_beat.min(Instant::now() + longest_period);
                 self.configure(layout, &mut workstation)?;
@@ -234,7 +233,7 @@ impl Process<'_> {
             if Instant::now() >= next_beat {
                 agent.in_use = workstation.is_in_use(self.stop);
                 (agent.metrics, agent.details) = sampler.latest();
-                next_beat = Instant::now() + failover.now.host_heartbeat(agent.runs.is_empty());
+                next_beat = Instant::now() + agent.failover.now.host_heartbeat(agent.runs.is_empty());
                 agent.beat(true)?;
                 clock.report_jump();
             }

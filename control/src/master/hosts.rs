@@ -4,7 +4,7 @@
 //! |---|---|
 //! | half of `host_timeout` | The host gets no new runs. |
 //! | `host_timeout` | It is down. The runs that it has not taken wait again. Its rerunnable runs are fenced and queued again, and the others are unknown. |
-//! | `lost_after` | The other runs are accounted as lost. |
+//! | `lost_after` | The other runs are accounted as lost, once their [leases](ha::failover::Lease) are over (`a_run_is_lost_only_after_its_lease`). |
 //!
 //! Silence is measured on this master's monotonic clock, from the start of its term. A host gets runs only after this
 //! master has seen its heartbeat change, so a new master asks every host for one.
@@ -23,7 +23,7 @@ use ha::hook::Event;
 use ha::silence::Silence;
 use plan::planner::Host;
 use plan::{Exit, Phase, Record, Run};
-use queue::message::{HostStatus, PING};
+use queue::message::{DOWN, HostStatus, PING};
 use queue::paths::QueuePaths;
 
 use super::{Dir, Master};
@@ -49,6 +49,8 @@ struct Known {
     /// The log says that its agent is too old.
     is_reported_old: bool,
     silence: Silence<Option<u64>>,
+    /// Since when its directory has had the file [`DOWN`].
+    marked_down: Option<Instant>,
 }
 
 impl Hosts {
@@ -76,7 +78,7 @@ impl Hosts {
 
 impl Known {
     fn new(status: Option<HostStatus>) -> Known {
-        Known { status, heard: false, is_reported_old: false, silence: Silence::new(POLL) }
+        Known { status, heard: false, is_reported_old: false, silence: Silence::new(POLL), marked_down: None }
     }
 
     fn silent_for(&mut self, now: Instant) -> Duration {
@@ -148,6 +150,9 @@ impl Master {
             return Ok(());
         }
         (known.status, known.heard) = (Some(status), true);
+        if known.marked_down.take().is_some() {
+            self.disk.remove(&self.layout.assign(name).join(DOWN))?;
+        }
         self.set_availability(name, Instant::now());
         if self.queue.down.contains(name) {
             tracing::info!(host = name, "the host is back");
@@ -204,7 +209,12 @@ impl Master {
             }
         }
         self.take_back_offers()?;
-        self.give_up_runs(&down)
+        let leased = self.queue.runs().filter(|(_, run)| self.is_guarded && !run.allocation.rerun);
+        let hosts = leased.flat_map(|(_, run)| run.hosts()).filter_map(|host| down.get_key_value(host));
+        for (host, _) in hosts.collect::<Vec<_>>() {
+            self.mark_down(host)?;
+        }
+        self.give_up_runs(&down, now)
     }
 
     /// Removes the traces of an elastic node that has been stopped.
@@ -235,17 +245,31 @@ impl Master {
         Ok(())
     }
 
+    /// Stops the renewal of the leases on a host. The start of a term removes the file.
+    fn mark_down(&mut self, host: &str) -> Result<()> {
+        let known = self.hosts.known.get_mut(host).filter(|known| known.marked_down.is_none());
+        let Some(known) = known else { return Ok(()) };
+        disk::optional(self.disk.publish_unsynced(&self.layout.assign(host), DOWN, b"", 0o644))?;
+        known.marked_down = Some(Instant::now());
+        Ok(())
+    }
+
     /// Ends the runs that are due on the hosts that are down, each given with its silence.
-    fn give_up_runs(&mut self, down: &BTreeMap<String, Duration>) -> Result<()> {
-        let is_due = |run: &Run, silent: Duration| {
-            silent >= self.failover.now.lost_after || run.allocation.rerun || !run.ended_on.is_empty()
+    fn give_up_runs(&mut self, down: &BTreeMap<String, Duration>, now: Instant) -> Result<()> {
+        let failover = &self.failover.now;
+        let is_due = |run: &Run, host: &str, silent: Duration| {
+            let marked = self.hosts.known.get(host).and_then(|known| known.marked_down);
+            let is_fenced = marked.is_none_or(|at| now >= at + failover.lease_is_over_after());
+            run.allocation.rerun || (is_fenced && (silent >= failover.lost_after || !run.ended_on.is_empty()))
         };
         let mut due = Vec::new();
         for (key, run) in self.queue.runs() {
             let hosts = run.hosts().filter_map(|host| down.get_key_value(host));
             let started_ms = (run.phase == Phase::Running).then_some(run.since_ms);
             due.extend(
-                hosts.filter(|(_, silent)| is_due(run, **silent)).map(|(host, _)| (key, host, started_ms)),
+                hosts
+                    .filter(|(host, silent)| is_due(run, host, **silent))
+                    .map(|(host, _)| (key, host, started_ms)),
             );
         }
         for (key, host, started_ms) in due {
@@ -345,6 +369,29 @@ mod tests {
         beat(&mut master, 2);
         assert!(master.queue.down.is_empty());
         assert_eq!(listed(&master), ["1.1.2"]);
+    }
+
+    #[test]
+    fn a_run_is_lost_only_after_its_lease() {
+        let (_dir, layout) = cluster();
+        std::fs::create_dir_all(layout.assign("n")).unwrap();
+        let mark = layout.assign("n").join(DOWN);
+        let mut master = Master::for_test(&layout, Disk::default()).unwrap();
+        master.is_guarded = true;
+        master.decide(Record::Submitted(new_job(1, None))).unwrap();
+        beat(&mut master, 1);
+        take(&master, &[1]);
+        wait(&mut master, &mut Instant::now(), 31);
+        assert!(mark.exists());
+        beat(&mut master, 2);
+        assert!(!mark.exists());
+
+        let mut now = Instant::now();
+        let lease = master.failover.now.lease_from_now().until - files::clock::uptime();
+        wait(&mut master, &mut now, lease.as_secs() + 1);
+        assert_eq!((mark.exists(), master.runs_on("n")), (true, 1));
+        wait(&mut master, &mut now, 120);
+        assert_eq!(master.runs_on("n"), 0);
     }
 
     #[test]

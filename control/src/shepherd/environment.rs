@@ -248,6 +248,7 @@ pub(crate) mod tests {
     pub(crate) fn work() -> Work {
         Work {
             rerun: false,
+            lease: None,
             is_offered: true,
             grant: Default::default(),
             key: RunKey { job: JobId(7), task: TaskId(1), run: 1 },

@@ -1,8 +1,8 @@
 //! The supervisor of one run. The agent's [`server`] forks it, and `ps` shows it as `brickyard shepherd DIR`.
 //!
 //! The shepherd is a small process in its own session, and needs neither agent nor master. It reads and writes only the
-//! run's directory in the agent's local spool. A rerunnable run also holds a lock on the mount ([`guard`]). The job starts
-//! through a short-lived second stage ([`starter`]), which switches to the user and executes the job.
+//! run's directory in the agent's local spool. A rerunnable run also holds a lock on the mount ([`guard`]), and any other
+//! a [`lease`]. The job starts through a short-lived second stage ([`starter`]), which switches to the user and executes the job.
 //!
 //! 1. The shepherd holds the directory's lock until it exits. A second shepherd for the same run exits at once.
 //! 2. `started` is written before the job exists. A directory with `started` or `exit` is never started again.
@@ -27,6 +27,7 @@ mod gpus;
 mod guard;
 mod host_rules;
 mod in_vm;
+mod lease;
 mod login_limits;
 mod memory;
 mod meter;

@@ -24,6 +24,7 @@ use rustix::process::{Pid, Signal};
 use super::cgroup::{Account, Cgroups};
 use super::dir_watch::DirWatch;
 use super::guard::RunLock;
+use super::lease::Renewer;
 use super::memory::{MemorySampler, Words};
 use super::processes::{kill_leftovers, reap, signal_descendants, signal_members, usage};
 use super::rules::{Act, Cause, Interruption, Rules, Seen};
@@ -53,6 +54,8 @@ pub(super) struct Run<'a> {
     dir: &'a Path,
     work: &'a Work,
     lock: Option<RunLock>,
+    /// `None` once its thread runs.
+    renewer: Option<Renewer>,
     signals: SignalFd,
     watch: DirWatch,
     /// Keeps the run's duration right if the system clock jumps.
@@ -89,6 +92,7 @@ impl<'a> Run<'a> {
             dir,
             work,
             lock,
+            renewer: None,
             signals,
             watch,
             clock: SteadyClock::start(),
@@ -141,6 +145,7 @@ impl<'a> Run<'a> {
 
     fn execute(&mut self, script: &[u8], remover: &mut Remover) -> Result<Exit> {
         let work = self.work;
+        self.renewer = Renewer::begin(work)?;
         if !work.is_first_host() {
             return self.job(Role::Tasks);
         }
@@ -411,6 +416,9 @@ impl<'a> Run<'a> {
 
     /// Waits for a child's end, an order, the loss of the lock, or one of `also`.
     fn wait(&mut self, pause: Duration, also: &[std::os::fd::BorrowedFd<'_>]) {
+        if let Some(renewer) = self.renewer.take_if(|renewer| renewer.is_due()) {
+            renewer.run_in_background();
+        }
         // A lost lock stays readable.
         let held = self.lock.as_ref().and_then(RunLock::held).filter(|held| held.tenure().loss().is_none());
         let lost = held.and_then(|held| held.tenure().ended().fd());

@@ -160,6 +160,81 @@ fn a_job_outlasts_its_hosts_partition_and_a_restart_of_the_mount() -> Result<()>
     fleet.finish()
 }
 
+/// Changes files in four ways at once, when the local file `$1` appears. It then counts their ends in `$1.done`.
+const LATE_WRITER: &str = r#"exec 3>>log; echo lost >draft; mkdir own; cd own; touch a b c; : >"$1.begun"
+    until [ -e "$1" ]; do sleep 0.1; done
+    for change in 'echo lost >&3' 'echo lost >../result' 'mv ../draft ../result' 'mkdir late'; do
+        (eval "$change"; echo $? >>"$1.done") &
+    done
+    wait"#;
+
+/// Starts [`LATE_WRITER`] as a job on the second host. Returns its local file.
+fn start_late_writer(fleet: &mut Fleet, settings: &str) -> Result<String> {
+    fleet.start_masters(&[0], settings)?;
+    fleet.start_agents(&[1])?;
+    let go = fleet.local("go");
+    fleet.nodes[0].write(&format!("{ROOT}/../writer"), LATE_WRITER)?;
+    fleet.nodes[0].sh(&format!("{QSUB} bash {ROOT}/../writer {go}"))?;
+    fleet.nodes[0].until(&format!("ls {go}.begun && echo found"), "found")?;
+    Ok(go)
+}
+
+#[test]
+fn a_job_that_is_lost_changes_no_file() -> Result<()> {
+    for is_cut_off in [true, false] {
+        let mut fleet = Fleet::start(&["ha", "standard"])?;
+        let go = start_late_writer(&mut fleet, SHORT_TIMEOUTS)?;
+        fleet.nodes[0].until("cat draft", "lost")?;
+        // No agent kills the job.
+        fleet.nodes[1].agent.kill9()?;
+        if is_cut_off {
+            fleet.nodes[1].machine.host().cut()?;
+            fleet.nodes[0].until("brickyard qstat", " u ")?;
+            std::fs::write(&go, "")?;
+        }
+        fleet.drain(0)?;
+        ensure!(fleet.accounts(0)?.iter().map(|end| end.lost).eq([true]));
+        fleet.nodes[0].sh("echo successor >result")?;
+        std::fs::write(&go, "")?;
+        if is_cut_off {
+            fleet.nodes[1].machine.host().heal()?;
+        }
+        fleet.nodes[0].until(&format!("echo $(cat {go}.done)"), "1 1 1 1")?;
+        let files = fleet.nodes[0].sh("echo $(cat log result; ls own)")?;
+        ensure!(files == "successor a b c", "{files}");
+        fleet.finish()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_job_writes_after_a_partition_that_ends_its_mounts_session() -> Result<()> {
+    let mut fleet = Fleet::start(&["ha", "ha"])?;
+    let go = start_late_writer(&mut fleet, &SHORT_TIMEOUTS.replace("'10s'", "'2min'"))?;
+    fleet.nodes[1].machine.host().cut()?;
+    fleet.nodes[0].until("brickyard qstat", " u ")?;
+    fleet.nodes[0].sh(&format!("flock {ROOT}/hosts/node1/lock true"))?;
+    fleet.nodes[1].machine.host().heal()?;
+    fleet.nodes[0].until("brickyard qstat", " r ")?;
+    std::fs::write(&go, "")?;
+    fleet.drain(0)?;
+    ensure!(std::fs::read_to_string(format!("{go}.done"))? == "0\n".repeat(4));
+    fleet.finish()
+}
+
+#[test]
+fn a_job_writes_after_its_first_lease_without_agent_and_master() -> Result<()> {
+    let mut fleet = Fleet::start(&["ha", "ha"])?;
+    let go = start_late_writer(&mut fleet, SHORT_TIMEOUTS)?;
+    fleet.nodes[0].master.kill9()?;
+    fleet.nodes[1].agent.kill9()?;
+    // The first lease ends after 12 s.
+    std::thread::sleep(Duration::from_secs(13));
+    std::fs::write(&go, "")?;
+    fleet.nodes[0].until(&format!("echo $(cat {go}.done)"), "0 0 0 0")?;
+    fleet.finish()
+}
+
 #[test]
 fn a_job_waits_while_the_user_database_is_down() -> Result<()> {
     let mut fleet = Fleet::start(&["ha", "ha"])?;

@@ -12,6 +12,9 @@
 //!    session has ended.
 //!
 //! `hosts_guard` in the end-to-end tests checks all four.
+//!
+//! A guard can have a [`Deadline`] in place of a lock. It then outlasts sessions, discards nothing and allows delegations.
+//! It only refuses changes while its deadline has passed (`hosts_failover`: `a_job_that_is_lost_changes_no_file`).
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -24,9 +27,13 @@ use wire::meta::{FsRequest, LeaseRequest, LockKind};
 
 use crate::error::Error;
 use crate::locked;
+use crate::saved::boot_time;
 
 /// How long a broken lock stays with a holder that waits for the loss, so that it can stop its work first.
 const BREAK_GRACE: Duration = Duration::from_millis(500);
+
+/// The session of a guard without a lock. The namespace never issues it.
+const ANY_SESSION: SessionId = SessionId(0);
 
 tokio::task_local! {
     static SCOPE: Option<Arc<Scope>>;
@@ -41,11 +48,34 @@ pub(crate) struct HeldLock {
     pub(crate) handle: LockHandle,
 }
 
-/// A lock that operations depend on.
+/// A time since boot that a process keeps postponing.
+#[derive(Debug)]
+pub(crate) struct Deadline {
+    pub(crate) process: u32,
+    /// Reads the deadline of a process.
+    pub(crate) read: fn(u32) -> Option<Duration>,
+    /// The last result of `read`.
+    pub(crate) known: Mutex<Duration>,
+}
+
+impl Deadline {
+    fn has_passed(&self) -> bool {
+        let now = boot_time();
+        let mut known = locked(&self.known);
+        if now >= *known {
+            *known = (self.read)(self.process).unwrap_or_default();
+        }
+        now >= *known
+    }
+}
+
+/// A lock or a deadline that operations depend on.
 #[derive(Debug)]
 pub(crate) struct Guard {
     pub(crate) lock: HeldLock,
     session: SessionId,
+    /// A handover drops it, and the successor finds it again for each process.
+    deadline: Option<Deadline>,
     state: Mutex<State>,
     /// Becomes true when no more operations are admitted.
     ended: watch::Sender<bool>,
@@ -74,8 +104,35 @@ pub(crate) enum Ending {
 
 impl Guard {
     pub(crate) fn new(lock: HeldLock, session: SessionId) -> Arc<Self> {
+        Guard::with(lock, session, None)
+    }
+
+    /// A guard without a lock.
+    pub(crate) fn until(deadline: Deadline) -> Arc<Self> {
+        let none =
+            HeldLock { ino: Ino(0), kind: LockKind::Flock, owner: LockOwner(0), handle: LockHandle(0) };
+        Guard::with(none, ANY_SESSION, Some(deadline))
+    }
+
+    fn with(lock: HeldLock, session: SessionId, deadline: Option<Deadline>) -> Arc<Self> {
         let (ended, released) = (watch::Sender::new(false), watch::Sender::new(false));
-        Arc::new(Guard { lock, session, state: Mutex::default(), ended, released, left: Notify::new() })
+        Arc::new(Guard {
+            lock,
+            session,
+            deadline,
+            state: Mutex::default(),
+            ended,
+            released,
+            left: Notify::new(),
+        })
+    }
+
+    fn has_lock(&self) -> bool {
+        self.session != ANY_SESSION
+    }
+
+    fn is_overdue(&self) -> bool {
+        self.deadline.as_ref().is_some_and(Deadline::has_passed)
     }
 
     /// The locked file.
@@ -134,8 +191,8 @@ pub(crate) struct SavedGuard {
 
 impl Guard {
     pub(crate) fn save(&self) -> SavedGuard {
-        let Guard { lock: HeldLock { ino, kind, owner, handle }, session, state, ended, released, left: _ } =
-            self;
+        let Guard { lock, session, deadline: _, state, ended, released, left: _ } = self;
+        let HeldLock { ino, kind, owner, handle } = lock;
         let State { fenced, awaited, running: _ } = *locked(state);
         let (lock, ended, released) = ((*ino, *kind, *owner, *handle), *ended.borrow(), *released.borrow());
         SavedGuard { lock, session: *session, fenced, awaited, ended, released }
@@ -165,7 +222,8 @@ impl Scope {
         guards.iter().for_each(|guard| locked(&guard.state).running += 1);
         // Counted first: a guard that ends from now on waits for this scope.
         let scope = Scope(guards);
-        if scope.0.iter().any(|guard| guard.has_ended()) { Err(Error::LockLost) } else { Ok(Arc::new(scope)) }
+        let is_over = scope.0.iter().any(|guard| guard.has_ended() || guard.is_overdue());
+        if is_over { Err(Error::LockLost) } else { Ok(Arc::new(scope)) }
     }
 
     /// Runs `work` in this scope. Tasks that it starts stay in the scope if they use [`inherit`].
@@ -192,9 +250,9 @@ pub(crate) fn inherit<F: Future>(work: F) -> impl Future<Output = F::Output> {
     SCOPE.scope(current(), work)
 }
 
-/// Whether the running operation is guarded.
+/// Whether the running operation depends on a lock, or is about to be refused.
 pub(crate) fn is_guarded() -> bool {
-    current().is_some()
+    current().is_some_and(|scope| scope.0.iter().any(|guard| guard.has_lock() || guard.is_overdue()))
 }
 
 /// The guards of the running operation.
@@ -202,13 +260,17 @@ pub(crate) fn of_operation() -> Vec<Arc<Guard>> {
     current().map_or_else(Vec::new, |scope| scope.0.clone())
 }
 
-/// The same for an operation that is about to write.
+/// Those with a lock, for an operation that is about to write.
 ///
 /// # Errors
-/// [`Error::LockLost`] if the session of one of its guards has ended.
+/// [`Error::LockLost`] if the session of one of its guards has ended, or a deadline has passed.
 pub(crate) fn before_write() -> Result<Vec<Arc<Guard>>, Error> {
-    let guards = of_operation();
-    if guards.iter().any(|guard| locked(&guard.state).fenced) { Err(Error::LockLost) } else { Ok(guards) }
+    let mut guards = of_operation();
+    if guards.iter().any(|guard| guard.is_overdue() || locked(&guard.state).fenced) {
+        return Err(Error::LockLost);
+    }
+    guards.retain(|guard| guard.has_lock());
+    Ok(guards)
 }
 
 /// Checks that the running operation may send a request in this session.
@@ -231,6 +293,6 @@ pub(crate) fn before_request(request: &FsRequest, session: SessionId) -> Result<
 
 /// The same for a request that is always the operation's own change.
 pub(crate) fn in_session(session: SessionId) -> Result<(), Error> {
-    let is_stale = |scope: Arc<Scope>| scope.0.iter().any(|guard| guard.session != session);
-    if current().is_some_and(is_stale) { Err(Error::InDoubt) } else { Ok(()) }
+    let is_stale = |guard: &Arc<Guard>| (guard.has_lock() && guard.session != session) || guard.is_overdue();
+    if current().is_some_and(|scope| scope.0.iter().any(is_stale)) { Err(Error::InDoubt) } else { Ok(()) }
 }
