@@ -14,6 +14,7 @@
 //! | `qemu`, `seed`, `guest` | the owner | QEMU's command line, the cloud-init seed, and commands inside a guest |
 //! | [`disks`], `snapshot` | the owner | which files are disks; their snapshots and rollbacks |
 //! | `archive`, `stream_kind` | the user | directories on their way into a guest and back; what a stream is for |
+//! | `access` | the user | who can read the source of a copy |
 //! | `job` | the owner | a batch job inside a VM |
 //!
 //! 1. At most one QEMU can write a VM's disk. Each run has a guarded lock, and the master fences a run before it
@@ -21,6 +22,7 @@
 //! 2. Only the owner's processes open a VM's disk, and QEMU never runs as root. `vms::users_are_kept_apart`
 //! 3. A VM depends on neither agent nor master once it runs. `hosts_vms`
 
+mod access;
 mod addresses;
 mod archive;
 mod card;

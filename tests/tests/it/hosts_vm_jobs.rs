@@ -55,8 +55,13 @@ fn changes_come_back_or_fail_the_job(node: &Node, qsub: &str) -> Result<()> {
         node.sh("cd project/run; echo * $(cat two ../out) $(stat -c %a .) $(find . ! -newermt @2000)")?;
     ensure!(found == "empty kept new one stamp two x 700 ./kept", "{found}");
 
-    ensure!(submit("mv new ../logs; echo 1 >$PWD/../summary; echo 2 >~/result; echo 3 >inside")? == "255");
+    // The guest has no copy of a named pipe.
+    node.sh("mkfifo project/run/pipe")?;
+    let lossy = "mv new ../logs; echo 1 >$PWD/../summary; echo 2 >~/result; echo 3 >inside; echo 4 >pipe";
+    ensure!(submit(lossy)? == "255");
+    ensure!(node.sh("cd project/run; test -p pipe; cat job-3-1.kept.*/pipe")? == "4");
     let said = node.sh("cd project; test -e run/new && test -e run/inside && cat out")?;
+    ensure!(said.contains("the job did not get it") && said.contains("/job-3-1.kept."), "{said}");
     for name in ["/project/logs", "/project/summary", "/root/result"] {
         ensure!(said.contains(&format!("{name}\": it is outside the job's directory")), "{said}");
     }

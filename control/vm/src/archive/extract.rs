@@ -1,17 +1,18 @@
 //! Extracts an archive that a guest has written. Each entry is made under a temporary name, and then renamed.
 
-use std::collections::HashSet;
-use std::fs::{self, File, Permissions};
+use std::collections::{BTreeSet, HashSet};
+use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, ErrorKind, Read};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Component, Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use files::disk::{self, UNFINISHED};
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_OMIT};
 use tar::{Archive, Entry, EntryType};
 
-use super::{SPECIAL, name_of};
+use super::replace::{Old, replace, replace_file};
+use super::{Listing, SPECIAL, name_of};
+use crate::access;
 
 /// The set-ID bits and the sticky bit of a mode.
 pub(super) const SPECIAL_BITS: u32 = 0o7000;
@@ -23,45 +24,28 @@ pub(crate) struct Omissions {
     pub failed: Vec<String>,
     /// Those of a kind that is never copied.
     pub skipped: Vec<String>,
+    /// The names whose copy has failed, with all names below them.
+    pub missing: HashSet<PathBuf>,
 }
 
-/// Lets `make` create an entry beside `path`, and gives it that name. After a failure `path` is as before.
-fn replace(path: &Path, make: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
-    let temporary = path.with_file_name(format!("{UNFINISHED}{}", disk::unique()));
-    let replaced = make(&temporary).and_then(|()| fs::rename(&temporary, path));
-    // A rename between two links of one file leaves both.
-    let removed = temporary.symlink_metadata().and_then(|left| match left.is_dir() {
-        true => fs::remove_dir(&temporary),
-        false => fs::remove_file(&temporary),
-    });
-    match removed {
-        Err(error) if error.kind() != ErrorKind::NotFound => replaced.and(Err(error)),
-        _ => replaced,
-    }
+/// How an archive treats the entries that exist.
+#[derive(Clone, Copy)]
+pub(crate) enum Rule<'a> {
+    /// It replaces any, but gives a file no new class of readers. A mode has at most the bits of `allowed`.
+    Copy { allowed: u32 },
+    /// It replaces only the entries of this listing, and only if they are unchanged.
+    Job(&'a Listing),
 }
 
-/// Creates or replaces a regular file in one step. `fill` writes its content.
-pub(crate) fn replace_file(
-    path: &Path,
-    mode: u32,
-    fill: impl FnOnce(&mut File) -> io::Result<()>,
-) -> io::Result<()> {
-    replace(path, |temporary| {
-        let mut file = File::options().write(true).create_new(true).mode(0o600).open(temporary)?;
-        fill(&mut file)?;
-        file.set_permissions(Permissions::from_mode(mode & 0o777))?;
-        // A network filesystem may report a full disk only here.
-        file.sync_all()
-    })
-}
-
-struct Extraction {
+struct Extraction<'a> {
     /// The directory, without symbolic links.
     top: PathBuf,
+    rule: Rule<'a>,
     /// The new directories with their modes, which they get when they have been filled.
     directories: Vec<(PathBuf, u32)>,
-    /// The entries that still have their old content.
-    failed: HashSet<PathBuf>,
+    /// The directories that have new entries.
+    parents: BTreeSet<PathBuf>,
+    omissions: &'a mut Omissions,
 }
 
 /// The path of an entry, unless its name or a symbolic link leads out of `top`, which has no symbolic links.
@@ -88,25 +72,45 @@ pub(super) fn set_modified(path: &Path, seconds: u64) -> io::Result<()> {
     Ok(rustix::fs::utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?)
 }
 
-impl Extraction {
+/// Makes the attributes of a file or a directory durable, and a directory's entries.
+pub(super) fn sync(path: &Path) -> io::Result<()> {
+    match File::open(path) {
+        // What the user cannot read becomes durable with its parent. Another process may have deleted it too.
+        Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::NotFound) => Ok(()),
+        opened => opened?.sync_all(),
+    }
+}
+
+impl Extraction<'_> {
     fn add<R: Read>(&mut self, name: &Path, entry: &mut Entry<'_, R>) -> io::Result<()> {
         let path = path_in(&self.top, name)?;
-        let mode = entry.header().mode()?;
+        let (old, allowed) = match self.rule {
+            Rule::Copy { allowed } => {
+                let found = path.symlink_metadata().map(|found| access::readers(found.permissions().mode()));
+                (Old::Anything, allowed & found.unwrap_or(allowed))
+            }
+            // An old directory has been deleted by now, unless it has changed.
+            Rule::Job(before) => {
+                (before.get(name).filter(|old| !old.kind.is_dir()).map_or(Old::Nothing, Old::Unchanged), !0)
+            }
+        };
+        let mode = entry.header().mode()? & allowed;
         let mtime = entry.header().mtime()?;
         let size = entry.size();
         let target = entry.link_name()?.unwrap_or_default().into_owned();
+        self.parents.extend(path.parent().map(Path::to_owned));
         match entry.header().entry_type() {
-            EntryType::Directory => self.add_directory(path, mode),
-            EntryType::Symlink => replace(&path, |new| {
+            EntryType::Directory => self.add_directory(path, old, mode),
+            EntryType::Symlink => replace(&path, old, |new| {
                 std::os::unix::fs::symlink(&target, new).and_then(|()| set_modified(new, mtime))
             }),
-            EntryType::Link if self.failed.contains(&name_of(&target)) => {
+            EntryType::Link if self.omissions.missing.contains(&name_of(&target)) => {
                 Err(io::Error::other("it is a link to a file that has failed"))
             }
             EntryType::Link => {
-                replace(&path, |new| fs::hard_link(path_in(&self.top, &name_of(&target))?, new))
+                replace(&path, old, |new| fs::hard_link(path_in(&self.top, &name_of(&target))?, new))
             }
-            _ => replace_file(&path, mode, |file| {
+            _ => replace_file(&path, old, mode, |file| {
                 if io::copy(entry, file)? < size {
                     return Err(ErrorKind::UnexpectedEof.into());
                 }
@@ -116,47 +120,55 @@ impl Extraction {
         }
     }
 
-    fn add_directory(&mut self, path: PathBuf, mode: u32) -> io::Result<()> {
-        match path.symlink_metadata() {
-            Ok(found) if found.is_dir() => return Ok(()),
+    fn add_directory(&mut self, path: PathBuf, old: Old<'_>, mode: u32) -> io::Result<()> {
+        let create = |path: &Path| DirBuilder::new().mode((mode & 0o777) | 0o700).create(path);
+        match create(&path) {
+            Err(_) if path.symlink_metadata().is_ok_and(|found| found.is_dir()) => return Ok(()),
             // The old file goes only when the quota has admitted the directory.
-            Ok(_) => replace(&path, |new| fs::create_dir(new).and_then(|()| fs::remove_file(&path)))?,
-            Err(_) => fs::create_dir(&path)?,
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => replace(&path, old, create)?,
+            created => created?,
         }
         self.directories.push((path, mode));
         Ok(())
     }
 }
 
-/// Extracts the entries whose names `is_wanted` accepts into `dir`.
+/// Extracts the entries whose names `is_wanted` accepts into `dir`, durably. It adds to `omissions`.
 ///
 /// # Errors
 /// The archive cannot be read. The entries before that point stay.
 pub(crate) fn extract(
     archive: impl Read,
     dir: &Path,
+    rule: Rule<'_>,
     is_wanted: impl Fn(&Path) -> bool,
-) -> io::Result<Omissions> {
-    let mut work = Extraction { top: dir.canonicalize()?, directories: Vec::new(), failed: HashSet::new() };
-    let mut omissions = Omissions::default();
+    omissions: &mut Omissions,
+) -> io::Result<()> {
+    let top = dir.canonicalize()?;
+    let mut work = Extraction { top, rule, directories: Vec::new(), parents: BTreeSet::new(), omissions };
     for entry in Archive::new(archive).entries()? {
         let mut entry = entry?;
         let name = name_of(&entry.path()?);
         match entry.header().entry_type() {
             _ if name.as_os_str().is_empty() || !is_wanted(&name) => {}
+            _ if name.parent().is_some_and(|parent| work.omissions.missing.contains(parent)) => {
+                work.omissions.missing.insert(name);
+            }
             EntryType::Regular | EntryType::Symlink | EntryType::Link | EntryType::Directory => {
                 if let Err(error) = work.add(&name, &mut entry) {
-                    omissions.failed.push(format!("{name:?}: {error}"));
-                    work.failed.insert(name);
+                    work.omissions.failed.push(format!("{name:?}: {error}"));
+                    work.omissions.missing.insert(name);
                 }
             }
-            _ => omissions.skipped.push(format!("{name:?}: {SPECIAL}")),
+            _ => work.omissions.skipped.push(format!("{name:?}: {SPECIAL}")),
         }
     }
-    for (path, mode) in work.directories.iter().rev() {
-        if let Err(error) = set_mode(path, *mode) {
-            omissions.failed.push(format!("{:?}: {error}", path.strip_prefix(&work.top).unwrap_or(path)));
+    let new = work.directories.iter().rev();
+    let new = new.map(|(path, mode)| (path, set_mode(path, *mode).and_then(|()| sync(path))));
+    for (path, finished) in new.chain(work.parents.iter().map(|path| (path, sync(path)))) {
+        if let Err(error) = finished {
+            work.omissions.failed.push(format!("{path:?}: {error}"));
         }
     }
-    Ok(omissions)
+    Ok(())
 }

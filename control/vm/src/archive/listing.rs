@@ -1,7 +1,7 @@
 //! What an archive says about each of its entries, apart from their data.
 
 use std::collections::BTreeMap;
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
@@ -24,6 +24,14 @@ pub(crate) struct Item {
     pub mtime: u64,
     /// The first name that the inode has in the archive.
     pub first_link: PathBuf,
+}
+
+impl Item {
+    pub(super) fn has_type_of(&self, found: &Metadata) -> bool {
+        (found.is_dir() && self.kind.is_dir())
+            || (found.is_file() && self.kind.is_file())
+            || (found.is_symlink() && self.kind.is_symlink())
+    }
 }
 
 pub(super) fn checksum(mut content: impl Read) -> io::Result<blake3::Hash> {

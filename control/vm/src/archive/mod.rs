@@ -9,6 +9,7 @@ mod change_tests;
 mod changes;
 mod extract;
 mod listing;
+mod replace;
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -20,8 +21,9 @@ use files::{At, Result, disk};
 use tar::{Builder, EntryType, Header};
 
 pub(crate) use changes::apply_changes;
-pub(crate) use extract::{Omissions, extract, replace_file};
+pub(crate) use extract::{Omissions, Rule, extract};
 pub(crate) use listing::{Listing, list};
+pub(crate) use replace::{Old, replace_file};
 
 const SPECIAL: &str = "it is a device, a socket or a named pipe";
 
@@ -129,6 +131,11 @@ fn name_of(path: &Path) -> PathBuf {
 mod tests {
     use super::*;
 
+    fn copy(archive: &[u8], dir: &Path) -> io::Result<Omissions> {
+        let mut omissions = Omissions::default();
+        extract(archive, dir, Rule::Copy { allowed: !0 }, |_| true, &mut omissions).map(|()| omissions)
+    }
+
     fn write(dir: &Path, name: &str, text: &str) {
         std::fs::write(dir.join(name), text).unwrap();
     }
@@ -155,7 +162,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         write(dir.path(), "results", "old");
         let whole = archive_of(&[("results", EntryType::Regular, &"new".repeat(1000))]);
-        let outcome = extract(&whole[..2000], dir.path(), |_| true);
+        let outcome = copy(&whole[..2000], dir.path());
         assert!(!outcome.is_ok_and(|omissions| omissions.failed.is_empty()));
         assert_eq!(std::fs::read_to_string(dir.path().join("results")).unwrap(), "old");
         assert_eq!(disk::paths(dir.path()).unwrap().len(), 1);
@@ -178,7 +185,7 @@ mod tests {
             ("last", EntryType::Regular, "new"),
             ("twin", EntryType::Link, "last"),
         ]);
-        let failed = extract(&archive[..], &dir, |_| true).unwrap().failed;
+        let failed = copy(&archive, &dir).unwrap().failed;
         assert!(failed.len() == 5 && failed.iter().all(|line| line.contains("outside")), "{failed:?}");
         assert_eq!(disk::names(&dir).unwrap(), ["last", "twin", "up"]);
         let read = |name| std::fs::read_to_string(dir.join(name)).unwrap();

@@ -2,6 +2,7 @@
 //!
 //! 1. A copied file replaces the old one whole or not at all (`a_file_replaces_the_old_one_and_keeps_its_mode`).
 //! 2. The guest chooses no path on this machine. The entries of a directory stay inside it (see `archive`).
+//! 3. A copy gives a file no new class of readers (`a_copy_opens_no_private_file`).
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
@@ -15,10 +16,10 @@ use ha::stream::CHUNK_BYTES;
 
 use super::Client;
 use super::session::Session;
-use crate::archive::{self, Omissions, Packer};
+use crate::archive::{self, Old, Omissions, Packer, Rule};
 use crate::image::Progress;
-use crate::quote;
 use crate::stream_kind::Kind;
+use crate::{access, quote};
 
 /// The longest first line of a download.
 const HEADER_MAX: u64 = 16;
@@ -155,20 +156,27 @@ fn store(output: impl Read, to: &Path) -> Result<Omissions> {
     output.by_ref().take(HEADER_MAX).read_line(&mut header).at("read", Path::new("the guest's output"))?;
     let mode = header.get(1..).and_then(|digits| u32::from_str_radix(digits.trim_end(), 8).ok());
     let found = disk::optional(to.symlink_metadata().at("stat", to))?;
+    let allowed = access::readers(!access::umask());
     match (header.get(..1), mode, found) {
         (Some("d"), Some(mode), found) => {
+            // The entries of a private directory may rely on it, and an existing one does not get its mode.
+            let allowed = if found.is_some() { allowed & access::readers(mode) } else { allowed };
             if found.is_none() {
                 DirBuilder::new().mode((mode & 0o777) | 0o700).create(to).at("make directory", to)?;
             } else if !found.is_some_and(|found| found.is_dir()) {
                 return refuse(format!("{} is not a directory", to.display()));
             }
-            archive::extract(output, to, |_| true).at("copy to", to)
+            let mut omissions = Omissions::default();
+            archive::extract(output, to, Rule::Copy { allowed }, |_| true, &mut omissions)
+                .at("copy to", to)?;
+            Ok(omissions)
         }
         (Some("f"), Some(_), Some(found)) if !found.is_file() => {
             refuse(format!("{} is not a regular file", to.display()))
         }
         (Some("f"), Some(mode), found) => {
-            let stored = archive::replace_file(to, found.as_ref().map_or(mode, MetadataExt::mode), |file| {
+            let mode = found.as_ref().map_or(mode & allowed, MetadataExt::mode);
+            let stored = archive::replace_file(to, Old::Anything, mode, |file| {
                 if let Some(old) = found.as_ref().filter(|_| super::me() == 0) {
                     std::os::unix::fs::fchown(&*file, Some(old.uid()), Some(old.gid()))?;
                 }
@@ -240,7 +248,7 @@ impl Client {
         let (session, _) = self.open_session(&from.vm, Kind::Download, vec![send(from)], patience)?;
         let mut output = Output::new(session, 0, progress);
         let stored = store(&mut output, &to);
-        let (Omissions { failed, skipped }, mut copied) = output.finish(stored)?;
+        let (Omissions { failed, skipped, .. }, mut copied) = output.finish(stored)?;
         if !failed.is_empty() {
             return refuse(format!("these entries were not copied: {}", failed.join("; ")));
         }
@@ -288,6 +296,19 @@ mod tests {
             (fs::read(&back).unwrap(), disk::paths(dir.path()).unwrap().len()),
             (b"second".to_vec(), 2)
         );
+    }
+
+    #[test]
+    fn a_copy_opens_no_private_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let run = |script: &str| shell(&format!("set -e; umask 022; cd {:?}; {script}", dir.path()), b"");
+        let fill = "mkdir open host; mkdir -m 700 closed; touch open/old closed/key host/old; chmod 755 open/old; chmod 600 host/old";
+        assert!(run(fill).status.success());
+        for source in ["open", "closed"] {
+            let sent = shell(&send(&in_guest(&dir.path().join(source))), b"").stdout;
+            assert!(store(&sent[..], &dir.path().join("host")).unwrap().failed.is_empty());
+        }
+        assert_eq!(run("stat -c %a host/old host/key").stdout, b"700\n600\n");
     }
 
     #[test]

@@ -30,8 +30,8 @@ use crate::guest::Guest;
 use crate::image::{DISK, Firmware, Format, INITRD, Image, KERNEL, UEFI_CODE, UEFI_VARS};
 use crate::paths::VmPaths;
 use crate::qemu::{self, Qemu, ROOT_DISK};
-use crate::quote;
 use crate::seed::{self, Seed};
+use crate::{access, quote};
 
 /// Where the job's files lie in the guest.
 const HOME: &str = "/var/tmp/job";
@@ -83,6 +83,8 @@ pub struct Booting {
     input: Listing,
     output: File,
     directory: PathBuf,
+    /// The directory for the guest's copies of entries that cannot take their places.
+    kept: PathBuf,
     /// The directory whose quota counts the clone.
     vms: PathBuf,
 }
@@ -155,7 +157,8 @@ impl Job<'_> {
         format!(
             "cd {HOME}/work\n\
              [ -e {dir} ] || {{ mkdir -p {dir} && mount -o bind {HOME}/work {dir} && cd {dir}; }}\n\
-             {exports}export HOME=/root TMPDIR=/tmp\n{} <{HOME}/stdin\n",
+             {exports}export HOME=/root TMPDIR=/tmp\numask {:03o}\n{} <{HOME}/stdin\n",
+            access::umask(),
             words.collect::<Vec<_>>().join(" ")
         )
     }
@@ -216,6 +219,7 @@ impl Job<'_> {
             input,
             output,
             directory: self.directory.to_owned(),
+            kept: self.directory.join(format!("{}.kept.{}", self.hostname, disk::unique())),
             vms,
         })
     }
@@ -237,8 +241,10 @@ impl Booting {
         self.qemu.kill().and_then(|()| self.qemu.wait()).at("end the QEMU of", &self.directory)?;
         let Ended { status, outside } = ended?;
         let may_delete = outside.as_ref().is_some_and(Vec::is_empty);
-        let applied = archive::apply_changes(&self.output, &self.input, &self.directory, may_delete);
-        let Omissions { mut failed, mut skipped } = applied.at("copy the job's files to", &self.directory)?;
+        let applied =
+            archive::apply_changes(&self.output, &self.input, &self.directory, &self.kept, may_delete);
+        let Omissions { mut failed, mut skipped, .. } =
+            applied.at("copy the job's files to", &self.directory)?;
         match outside {
             Some(lines) => failed.extend(lines),
             None => skipped
@@ -248,11 +254,16 @@ impl Booting {
             let line = format!("brickyard: not copied back: {line}\n");
             stderr.write_all(line.as_bytes()).at("write the job's output in", &self.directory)?;
         }
+        let kept = if self.kept.exists() {
+            format!("; the guest's copies are in {:?}", self.kept)
+        } else {
+            String::new()
+        };
         match failed.len() {
             0 => Ok(status),
-            count => {
-                refuse(format!("the job has ended with {status}, but {count} of its files did not come back"))
-            }
+            count => refuse(format!(
+                "the job has ended with {status}, but {count} of its files did not come back{kept}"
+            )),
         }
     }
 
