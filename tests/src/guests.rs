@@ -48,14 +48,16 @@ impl Node {
     pub fn import(&self, image: &str) -> Result<()> {
         if image == BLANK {
             return self
-                .sh(&format!("truncate -s 1M blank; brickyard image import blank --name {BLANK}; rm blank"))
+                .sh(&format!(
+                    "truncate -s 1M blank; brickyard image import blank --name {BLANK} --public; rm blank"
+                ))
                 .map(drop);
         }
         let dir = built(image)?.display().to_string();
         let kernel = format!(
             "--kernel '{dir}/vmlinuz' --initrd '{dir}/initrd.img' --append \"$(cat '{dir}/append')\""
         );
-        self.patiently(&format!("brickyard image import '{dir}/root.raw' --name {image}-1 {kernel}"))
+        self.patiently(&format!("brickyard image import '{dir}/root.raw' --name {image}-1 --public {kernel}"))
             .map(drop)
     }
 

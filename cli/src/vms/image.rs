@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 use files::units;
 use nodes::image::{Built, Source};
 use nodes::values::ImageName;
@@ -46,7 +46,7 @@ enum Command {
     /// Copy a disk or an ISO into the repository
     ///
     /// The disk may be raw, qcow2, VMDK, VHD, VHDX or VDI. The file may be an OVA, a tar or zip archive, or compressed
-    /// with gzip, bzip2, xz or zstd.
+    /// with gzip, bzip2, xz or zstd. The image is private unless all users can read its files and the directories above them.
     Import {
         /// The disk, or - for standard input
         file: PathBuf,
@@ -74,9 +74,16 @@ enum Command {
         /// Take the file as a raw disk, whatever it looks like
         #[arg(long, conflicts_with_all = ["member", "max_size"])]
         raw: bool,
-        /// Keep other users from reading and using the image
-        #[arg(long)]
-        private: bool,
+        #[command(flatten)]
+        access: Access,
+    },
+    /// Make an image public or private
+    #[command(group = ArgGroup::new("choice").args(["public", "private"]).required(true))]
+    Set {
+        /// The image's full name
+        name: String,
+        #[command(flatten)]
+        access: Access,
     },
     /// Show the images that you can use
     List,
@@ -108,6 +115,16 @@ enum Command {
     },
     /// Delete an image; VMs that were made from it keep their disks
     Delete { name: String },
+}
+
+#[derive(Debug, Args)]
+struct Access {
+    /// Let other users read and use the image, with all secrets on its disk
+    #[arg(long, conflicts_with = "private")]
+    public: bool,
+    /// Keep other users from reading and using the image
+    #[arg(long)]
+    private: bool,
 }
 
 /// Where progress is shown.
@@ -160,11 +177,12 @@ pub fn run(Options { command, control }: Options) -> Result<ExitCode> {
     let root = control.root()?;
     let summary = |image: &Image, done: &str| {
         let line = format!(
-            "{}: {done}, {}, {}{}",
+            "{}: {done}, {}, {}{}, {}",
             image.name,
             image.description.kind(),
             units::size(image.description.virtual_size),
-            if image.description.firmware == Firmware::Uefi { ", UEFI" } else { "" }
+            if image.description.firmware == Firmware::Uefi { ", UEFI" } else { "" },
+            access(image)
         );
         control.print(image, |_| println!("{line}"))
     };
@@ -175,7 +193,7 @@ pub fn run(Options { command, control }: Options) -> Result<ExitCode> {
                 Built::from(&from.map_or(Source::Debian { kernel, packages: include }, Source::Directory))?;
             summary(&with_progress(|progress| built.publish(&site, &name, progress))?, "built")?;
         }
-        Command::Import { file, name, kernel, initrd, append, firmware, member, max_size, raw, private } => {
+        Command::Import { file, name, kernel, initrd, append, firmware, member, max_size, raw, access } => {
             let file = if file.as_os_str() == "-" { "/dev/stdin".into() } else { file };
             let import = Import {
                 name,
@@ -188,10 +206,18 @@ pub fn run(Options { command, control }: Options) -> Result<ExitCode> {
                 initrd,
                 append,
                 origin: None,
-                private,
+                public: (access.public || access.private).then_some(access.public),
             };
-            summary(&with_progress(|progress| image::import(&root, &import, progress))?, "imported")?;
+            let image = with_progress(|progress| image::import(&root, &import, progress))?;
+            summary(&image, "imported")?;
+            if !image.public && !access.private {
+                eprintln!(
+                    "brickyard: not all users can read the source; to share the image, run `brickyard image set {} --public`",
+                    image.name
+                );
+            }
         }
+        Command::Set { name, access } => summary(&image::set_public(&root, &name, access.public)?, "set")?,
         Command::List => {
             let (images, damaged) = image::list(&root)?;
             control.print(&images, |images| table(images))?;

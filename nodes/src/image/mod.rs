@@ -181,7 +181,7 @@ impl Built {
             initrd: Some(part(image::INITRD)),
             append: Some(MARK.to_owned()),
             origin: Some(self.origin.clone()),
-            private: true,
+            public: Some(false),
             raw: true,
             ..Import::default()
         };

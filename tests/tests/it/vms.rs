@@ -60,7 +60,8 @@ fn users_are_kept_apart() -> Result<()> {
     node.sh(&as_user(
         "nobody",
         &format!(
-            "{RUN_BLANK} --name hers; truncate -s 1M d; brickyard image import d --name secret --private"
+            "{RUN_BLANK} --name hers; truncate -s 1M d; brickyard image import d --name secret --private; chmod 600 d; brickyard image import d --name closed; \
+             chmod 644 d; brickyard image import - --name piped <d"
         ),
     ))?;
     node.sh(&format!("{RUN_BLANK} --name roots; (umask 077; truncate -s 1M /mnt/brickyard/closed)"))?;
@@ -86,6 +87,10 @@ fn users_are_kept_apart() -> Result<()> {
         ("brickyard image save hers --name stolen", "belongs to"),
         ("brickyard image delete blank", "belongs to"),
         ("brickyard vm run secret --name x", "is private"),
+        ("brickyard vm run closed --name x", "is private"),
+        ("brickyard vm run piped --name x", "is private"),
+        ("brickyard image set secret --public", "is private"),
+        ("brickyard image set blank --private", "belongs to"),
         ("brickyard host evacuate single", "only root"),
         (&format!("brickyard image import {closed} --name x"), "Permission denied"),
         (&format!("{backed} backed 1M; brickyard image import backed --name x"), "backing file"),
@@ -102,6 +107,8 @@ fn users_are_kept_apart() -> Result<()> {
     ] {
         ensure_refused(node, &[(&as_other(script), expected)])?;
     }
+    ensure!(node.sh(&as_user("nobody", "brickyard image set secret --public"))?.ends_with(", public"));
+    node.sh(&as_other("brickyard image verify secret"))?;
     // Root must not be led to a file by another user's image either.
     node.sh(&as_other(&format!("rm {ROOT}/vms/link; ln -sf {closed} {ROOT}/images/plain/disk")))?;
     node.sh(&as_other("truncate -s 1M d; brickyard image import d --name debian-99"))?;
@@ -113,7 +120,7 @@ fn users_are_kept_apart() -> Result<()> {
         ],
     )?;
     // Nor may a user's image take the place of the administrator's, or of one that a lab was made from.
-    node.sh("truncate -s 1M d; brickyard image import d --name course-1; brickyard lab create --image course --count 1 --memory 64M")?;
+    node.sh("truncate -s 1M d; brickyard image import d --name course-1 --public; brickyard lab create --image course --count 1 --memory 64M")?;
     node.sh(&as_other("brickyard image import d --name course"))?;
     ensure!(node.sh("brickyard image show course")?.starts_with("image:    course-1"));
     node.sh(&format!(

@@ -275,3 +275,31 @@ fn uefi_is_chosen_where_bios_cannot_boot() {
         .import(&disk("64,64,ef", ""), Import { firmware: Some(Firmware::Bios), ..Import::default() })
         .unwrap();
 }
+
+#[test]
+fn an_image_is_as_private_as_its_sources() {
+    let bench = Bench::new();
+    bench.sh(
+        "chmod 644 d; mkdir -p closed/open; cp -p d closed/open; chmod 755 closed/open; chmod 700 closed",
+    );
+    let path = |name: &str| Some(bench.work.path().join(name));
+    let is_public = |script: &str, options: Import| bench.import(script, options).unwrap().public;
+    assert!(is_public("cp -p d f", Import { kernel: path("d"), ..Import::default() }));
+    for script in [
+        "install -m 600 d f",
+        "install -m 640 d f",
+        "install -m 604 d f",
+        "cp -p d f; setfacl -m u:77:- f",
+        "ln -s closed/open/d f",
+        "mkfifo -m 666 f; cat d >f &",
+    ] {
+        assert!(!is_public(&format!("exec >/dev/null 2>&1; {script}"), Import::default()), "{script}");
+    }
+    assert!(!is_public("cp -p d f", Import { kernel: path("closed/open/d"), ..Import::default() }));
+    assert!(!is_public(
+        "cp -p d f",
+        Import { kernel: path("d"), initrd: path("closed/open/d"), ..Import::default() }
+    ));
+    assert!(!is_public("cp -p d f", Import { public: Some(false), ..Import::default() }));
+    assert!(is_public("install -m 600 d f", Import { public: Some(true), ..Import::default() }));
+}

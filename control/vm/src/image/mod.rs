@@ -8,8 +8,9 @@
 //!   uefi-code, uefi-vars    in the image of a VM that boots by UEFI
 //! ```
 //!
-//! 1. An image appears by one rename, and no command changes it afterwards.
+//! 1. An image appears by one rename, and no command changes its files afterwards.
 //! 2. All of this runs with the caller's rights, and treats an image as another user's input.
+//! 3. No copy is more public than its source, unless the user asks for that (`an_image_is_as_private_as_its_sources`).
 //!
 //! | module | job |
 //! |---|---|
@@ -38,7 +39,8 @@ mod recognize;
 mod tool;
 mod unpack;
 
-use std::fs::File;
+use std::fs::{File, Permissions};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 use plan::request::is_default;
@@ -149,6 +151,10 @@ fn check_name(name: &str) -> Result<()> {
         return Ok(());
     }
     refuse(format!("{name:?} is not an image name: use up to 64 letters, digits, \".\", \"_\" and \"-\""))
+}
+
+fn mode_of_directory(public: bool) -> u32 {
+    if public { 0o755 } else { 0o700 }
 }
 
 /// The numbers in the version by which `name` is longer than `stem`.
@@ -275,6 +281,7 @@ impl Image {
     }
 
     /// Copies the disk, the kernel and the initramfs to those paths that are given. It overwrites nothing.
+    /// The copies of a private image have mode 0600.
     ///
     /// # Errors
     /// A file exists or cannot be written, or the image is damaged. No file is left then.
@@ -283,7 +290,9 @@ impl Image {
         let mut wanted =
             [DISK, KERNEL, INITRD].into_iter().zip(paths).filter_map(|(name, to)| Some((name, to?)));
         let exported = wanted.try_for_each(|(name, path)| {
-            let file = File::create_new(path).at("create", path)?;
+            let mode = if self.public { 0o666 } else { 0o600 };
+            let file =
+                File::options().write(true).create_new(true).mode(mode).open(path).at("create", path)?;
             made.push(path);
             self.read(name, Some(&file), progress)
         });
@@ -309,6 +318,23 @@ pub fn list(root: &Path) -> Result<(Vec<Image>, Vec<Error>)> {
     Ok((images, damaged))
 }
 
+/// Makes the image of exactly this name public or private.
+///
+/// # Errors
+/// There is none, or it is another user's.
+pub fn set_public(root: &Path, name: &str, public: bool) -> Result<Image> {
+    check_name(name)?;
+    let Some(image) = Image::open(&Layout::new(root), name)? else {
+        return refuse(format!("there is no image of exactly the name {name}"));
+    };
+    let dir = image.dir.path();
+    match std::fs::set_permissions(&dir, Permissions::from_mode(mode_of_directory(public))).at("change", &dir)
+    {
+        Err(error) if error.is_denied() => refuse(format!("the image {name} belongs to another user")),
+        other => other.and_then(|()| Disk::default().sync_dir(&dir)).map(|()| Image { public, ..image }),
+    }
+}
+
 /// Deletes the image of exactly this name. VMs that were cloned from it keep their disks.
 ///
 /// # Errors
@@ -327,7 +353,7 @@ pub fn delete(root: &Path, name: &str) -> Result<()> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 pub(crate) mod tests {
-    use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
+    use std::os::unix::fs::{FileExt, MetadataExt};
 
     use super::*;
     use crate::testing::cluster;
@@ -354,6 +380,23 @@ pub(crate) mod tests {
         assert_eq!(image.description.disk.blake3, blake3::hash(&bytes).to_string());
         assert!(out.metadata().unwrap().blocks() * 512 < 1 << 20);
         assert!(image.export([Some(&out), None, None], &mut quiet).is_err() && out.exists());
+    }
+
+    #[test]
+    fn a_private_image_has_private_exports_until_it_is_published() {
+        let (dir, _) = cluster();
+        let mode_of_export = |name: &str| {
+            let out = dir.path().join(name);
+            Image::find(dir.path(), "a").unwrap().export([Some(&out), None, None], &mut quiet).unwrap();
+            out.metadata().unwrap().mode() & 0o777
+        };
+        add(dir.path(), "a-1", &mut quiet).unwrap();
+        assert_eq!(mode_of_export("first"), 0o600);
+        assert!(set_public(dir.path(), "a", true).is_err());
+        assert!(set_public(dir.path(), "a-1", true).unwrap().public);
+        assert_eq!(mode_of_export("second"), 0o666 & !crate::access::umask());
+        set_public(dir.path(), "a-1", false).unwrap();
+        assert_eq!(mode_of_export("third"), 0o600);
     }
 
     #[test]

@@ -15,8 +15,9 @@ use super::format::{Bytes, Format, Head};
 use super::unpack::{Layer, Unpacked, Unpacker};
 use super::{
     DESCRIPTION, DISK, Description, INITRD, Image, KERNEL, Part, READ_ONLY, UEFI_CODE, UEFI_VARS, VERSION,
-    check_name,
+    check_name, mode_of_directory,
 };
+use crate::access;
 use crate::paths::VmPaths;
 
 /// The command line of a kernel that is imported without one.
@@ -45,8 +46,8 @@ pub struct Import {
     pub append: Option<String>,
     /// What the files were made from, if they are temporary.
     pub origin: Option<String>,
-    /// Only the owner can use the image.
-    pub private: bool,
+    /// Whether other users can use the image. By default they can if they can read all its sources.
+    pub public: Option<bool>,
 }
 
 fn stage(layout: &Layout, name: &str) -> Result<Staging> {
@@ -88,7 +89,7 @@ fn publish(
         description.version = VERSION;
     }
     staging.write(DESCRIPTION, text_file::to_toml(&description)?.as_bytes(), READ_ONLY)?;
-    staging.publish("image", name, if private { 0o700 } else { 0o755 })?;
+    staging.publish("image", name, mode_of_directory(!private))?;
     Image::find(root, name)
 }
 
@@ -127,6 +128,8 @@ fn add_disk(mut unpacker: Unpacker<'_, '_>) -> Result<Description> {
 /// interrupts.
 pub fn import(root: &Path, import: &Import, progress: &mut Progress<'_>) -> Result<Image> {
     let staging = stage(&Layout::new(root), &import.name)?;
+    let mut sources = [&import.disk].into_iter().chain(&import.kernel).chain(&import.initrd);
+    let public = import.public.unwrap_or_else(|| sources.all(|path| access::is_public(path)));
     let mut add = |name: &str, path: &Option<PathBuf>| {
         let Some(path) = path else { return Ok(None) };
         let (mut from, to) = (open_source(path)?, staging.create(name, READ_ONLY)?);
@@ -137,7 +140,7 @@ pub fn import(root: &Path, import: &Import, progress: &mut Progress<'_>) -> Resu
     let append = import.append.clone().or(kernel.as_ref().map(|_| DEFAULT_APPEND.into()));
     let description =
         Description { append, kernel, initrd, ..add_disk(Unpacker::new(&staging, import, progress))? };
-    publish(root, staging, &import.name, description, import.private)
+    publish(root, staging, &import.name, description, !public)
 }
 
 /// A directory with the files of an image: that of a stopped VM.
