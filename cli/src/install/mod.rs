@@ -48,6 +48,7 @@ const GENERATORS: [(&str, &str); 1] = dist!["systemd" / "brickyard-generator"];
 const NEEDRESTART_DIR: &str = "/etc/needrestart/conf.d";
 const NEEDRESTART: [(&str, &str); 1] = dist!["needrestart" / "brickyard.conf"];
 const SYSCTLS: [(&str, &str); 1] = dist!["sysctl" / "90-brickyard.conf"];
+const SYSUSERS: [(&str, &str); 1] = dist!["sysusers" / "brickyard.conf"];
 /// Files that an administrator copies and edits.
 const EXAMPLES: [(&str, &str); 3] =
     dist!["systemd" / "mnt-brickyard.mount", "prometheus" / "alerts.yml", "grafana" / "brickyard.json"];
@@ -134,6 +135,7 @@ impl Options {
         };
         add_texts(&prefix.join("share/brickyard"), &EXAMPLES);
         add_texts(&self.system_lib().join("sysctl.d"), &SYSCTLS);
+        add_texts(&self.system_lib().join("sysusers.d"), &SYSUSERS);
         add_texts(Path::new(NEEDRESTART_DIR), &NEEDRESTART);
         let manuals = manuals::all(definition)?.into_iter();
         files.extend(manuals.map(|(path, bytes)| (prefix.join("share").join(path), Content::Bytes(bytes))));
@@ -219,6 +221,13 @@ pub fn run(options: &Options, definition: clap::Command) -> Result<ExitCode> {
         let status =
             Command::new("systemctl").arg("daemon-reload").status().context("cannot run systemctl")?;
         ensure!(status.success(), "`systemctl daemon-reload` has failed");
+        if !options.remove {
+            let status = Command::new("systemd-sysusers").arg(SYSUSERS[0].0).status();
+            ensure!(
+                status.context("cannot run systemd-sysusers")?.success(),
+                "`systemd-sysusers` has failed"
+            );
+        }
     }
     let verb = if options.remove { "removed" } else { "installed" };
     println!("{verb} {} and {} other files", options.staged(&options.program()).display(), files.len() - 1);
@@ -246,6 +255,12 @@ mod tests {
         fs::write(bin.join("scancel"), "Slurm's own")?;
         assert!(!links_sbatch(&asked));
         Ok(())
+    }
+
+    #[test]
+    fn the_account_of_qemu_gets_the_number_that_it_has_without_a_name() {
+        let line = format!("\nu {} {} ", files::users::QEMU, files::users::QEMU_NUMBER);
+        assert!(SYSUSERS[0].1.contains(&line));
     }
 
     #[test]

@@ -7,6 +7,11 @@ use nix::unistd::{Gid, Group, Uid, User};
 
 use crate::{Error, Result};
 
+/// The account for the QEMU of root's VMs, and for the programs that parse root's images. It owns no file.
+pub const QEMU: &str = "brickyard-qemu";
+/// The uid and the gid that `dist/sysusers` gives it. Debian and systemd give this number to nobody else.
+pub const QEMU_NUMBER: u32 = 65530;
+
 /// A user as the database knows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Person {
@@ -111,10 +116,29 @@ pub fn become_uid(uid: u32) -> Result<()> {
     become_user(&person.name, uid, person.gid, None).map_err(Error::Config)
 }
 
+/// The user whom a process is to become. [`QEMU`] has its number also on a host where no installation has named it.
+pub fn to_become(name: &str) -> Result<Person> {
+    match by_name(name)? {
+        Some(person) => Ok(person),
+        None if name != QEMU => Err(Error::Config(format!("there is no user {name:?}"))),
+        None if by_uid(QEMU_NUMBER)?.is_some() => Err(Error::Config(format!(
+            "uid {QEMU_NUMBER} is taken: run `useradd --system {QEMU}` on this host"
+        ))),
+        None => Ok(Person {
+            name: QEMU.into(),
+            uid: QEMU_NUMBER,
+            gid: QEMU_NUMBER,
+            group: QEMU.into(),
+            home: "/".into(),
+            shell: "/usr/sbin/nologin".into(),
+        }),
+    }
+}
+
 /// Makes a command run as `user` if this process is root.
 pub fn drop_root(command: &mut std::process::Command, user: &str) -> Result<()> {
     if rustix::process::geteuid().is_root() {
-        let person = by_name(user)?.ok_or_else(|| Error::Refused(format!("there is no user {user}")))?;
+        let person = to_become(user)?;
         command.uid(person.uid).gid(person.gid);
     }
     Ok(())
@@ -145,6 +169,12 @@ pub fn me() -> Result<Person> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_account_of_qemu_needs_no_entry() {
+        assert_eq!(to_become(QEMU).unwrap().uid, number_of(QEMU).unwrap_or(QEMU_NUMBER));
+        assert!(to_become("no such user").is_err());
+    }
 
     #[test]
     fn root_is_found_and_nobody_by_a_nonsensical_number() {

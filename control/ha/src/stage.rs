@@ -85,8 +85,7 @@ fn execute(args: &[OsString]) -> Result<Infallible> {
     oom::drop_protection().at("set oom_score_adj for", name)?;
     let mut command = Command::new(program);
     if let Some(user) = &setup.user {
-        let person =
-            users::by_name(user)?.ok_or_else(|| Error::Config(format!("there is no user {user:?}")))?;
+        let person = users::to_become(user)?;
         users::become_user(&person.name, person.uid, person.gid, setup.group).map_err(Error::Config)?;
         command.env("HOME", &person.home).env("USER", &person.name).env("LOGNAME", &person.name);
     }

@@ -65,7 +65,8 @@ fn users_are_kept_apart() -> Result<()> {
         ),
     ))?;
     node.sh(&format!("{RUN_BLANK} --name roots; (umask 077; truncate -s 1M /mnt/brickyard/closed)"))?;
-    ensure!(node.sh("ps -o user= -p $(pgrep -d, --ns $$ --nslist uts qemu-system)")? == "nobody\nnobody");
+    let ids = node.sh("echo $(ps -o uid=,gid= -p $(pgrep -d, --ns $$ --nslist uts qemu-system) | sort)")?;
+    ensure!(ids == "65530 65530 65534 65534", "{ids}");
     for verb in ["stop", "start", "delete", "migrate", "console", "logs"] {
         ensure_refused(node, &[(&as_other(&format!("brickyard vm {verb} hers")), "belongs to")])?;
     }

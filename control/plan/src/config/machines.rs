@@ -94,8 +94,15 @@ pub struct Hypervisor {
     pub accelerator: Accelerator,
     /// QEMU's processor model.
     pub cpu: String,
-    /// The account for the QEMU of root's VMs.
+    /// The value of `qemu_user`. [`Hypervisor::account`] interprets it.
     pub user: String,
+}
+
+impl Hypervisor {
+    /// The account for the QEMU of root's VMs.
+    pub fn account(&self) -> &str {
+        if self.user == OWN_ACCOUNT { files::users::QEMU } else { &self.user }
+    }
 }
 
 /// The file. `docs/admin/machines.md` describes each key.
@@ -124,8 +131,9 @@ pub struct MachinesConfig {
     pub elastic: Vec<Elastic>,
 }
 
-/// The account that parses root's images unless the file names another.
-pub const UNPRIVILEGED: &str = "nobody";
+/// The value of `qemu_user` that stands for Brickyard's own account. Stored VMs have it, and the hosts of release 0.4.0
+/// need a name that they know.
+const OWN_ACCOUNT: &str = "nobody";
 
 impl Default for MachinesConfig {
     fn default() -> Self {
@@ -135,7 +143,7 @@ impl Default for MachinesConfig {
             accelerator: Accelerator::Auto,
             // x86-64-v2 with AES-GCM: current distributions boot, and a guest can migrate between Intel and AMD hosts.
             cpu: "qemu64,+aes,+pclmulqdq,+pni,+popcnt,+sse4.1,+sse4.2,+ssse3".into(),
-            qemu_user: UNPRIVILEGED.into(),
+            qemu_user: OWN_ACCOUNT.into(),
             stop_timeout: Duration::from_secs(60),
             migration_timeout: Duration::from_secs(600),
             limits: Limits::default(),

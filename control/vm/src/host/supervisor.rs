@@ -154,7 +154,7 @@ impl<'a> Supervisor<'a> {
         let owner = users::by_uid(uid)?
             .ok_or_else(|| Error::Refused(format!("uid {uid} is not a known user there")))?;
         let mut for_runner = assignment.clone();
-        let user = if uid == 0 { &assignment.hypervisor.user } else { &owner.name };
+        let user = if uid == 0 { assignment.hypervisor.account() } else { &owner.name };
         let (accelerator, emulation_reason) = accelerator::choose(assignment.hypervisor.accelerator, user)?;
         emulation_reason.iter().for_each(|reason| tracing::warn!(reason, "the guest is emulated"));
         for_runner.hypervisor.accelerator = accelerator;

@@ -7,7 +7,6 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 use files::{At, Error, Result, users};
-use plan::config::machines::UNPRIVILEGED;
 use rustix::fs::MemfdFlags;
 
 /// The names under which a program opens its standard input and output again.
@@ -47,7 +46,7 @@ impl Tool {
     pub fn start(program: &'static str, args: &[&str], mut input: &File, output: Stdio) -> Result<Tool> {
         let (name, mut command) = (Path::new(program), Command::new(program));
         let errors = memory_file(name)?;
-        users::drop_root(&mut command, UNPRIVILEGED)?;
+        users::drop_root(&mut command, users::QEMU)?;
         // Variables such as XZ_OPT and UNZIP would change the options.
         command
             .env_clear()

@@ -121,8 +121,9 @@ impl Qemu {
         machine: Option<&str>,
         hypervisor: &Hypervisor,
     ) -> Result<Qemu> {
-        let has_kvm = accelerator::choose(hypervisor.accelerator, &hypervisor.user)?.0 == Accelerator::Kvm;
-        let mut qemu = Qemu::bare(if has_kvm { "kvm" } else { "tcg,tb-size=128" }, &hypervisor.user);
+        let has_kvm =
+            accelerator::choose(hypervisor.accelerator, hypervisor.account())?.0 == Accelerator::Kvm;
+        let mut qemu = Qemu::bare(if has_kvm { "kvm" } else { "tcg,tb-size=128" }, hypervisor.account());
         let cpu = cpu.map_or_else(|| hypervisor.cpu.clone(), |model| processor::option(model, has_kvm));
         let cpu = processor::with_address_bits(cpu, memory);
         qemu.args(["-name", &name.replace(',', ",,"), "-machine", machine.unwrap_or("q35"), "-cpu", &cpu]);

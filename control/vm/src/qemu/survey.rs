@@ -7,7 +7,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use files::{At, Result, users};
-use plan::config::machines::{UNPRIVILEGED, Virtualization};
+use plan::config::machines::Virtualization;
 
 use super::{KVM, accelerator, firmware, processor, program, this};
 
@@ -72,7 +72,7 @@ impl Surveyor {
 
 fn survey(program: &Path) -> Result<Virtualization> {
     let mut command = Command::new(program);
-    users::drop_root(&mut command, UNPRIVILEGED)?;
+    users::drop_root(&mut command, users::QEMU)?;
     let machines = command.args(["-machine", "help"]).stdin(Stdio::null()).output().at("run", this())?.stdout;
     let info = std::fs::read_to_string("/proc/cpuinfo").at("read", Path::new("/proc/cpuinfo"))?;
     let field = |name: &str| {
@@ -80,7 +80,7 @@ fn survey(program: &Path) -> Result<Virtualization> {
         fields.find(|(key, _)| key.trim() == name).map_or("", |(_, value)| value.trim())
     };
     Ok(Virtualization {
-        kvm_fault: accelerator::kvm_fault(UNPRIVILEGED)?,
+        kvm_fault: accelerator::kvm_fault(users::QEMU)?,
         machine: newest_machine(&String::from_utf8_lossy(&machines)),
         has_uefi: firmware::find().is_ok(),
         vendor: field("vendor_id").to_owned(),
