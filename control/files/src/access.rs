@@ -93,6 +93,11 @@ impl Access {
         self.mode & u32::from(READ) == 0
     }
 
+    /// The same with other permissions. Those of the group limit the ACL, as after `chmod`.
+    pub fn with_mode(self, mode: u32) -> Access {
+        Access { mode: mode & 0o777, ..self }
+    }
+
     /// The access for a file that repeats content of this one. The caller owns it, and other users can at most read it.
     pub fn for_copy(&self) -> Access {
         Access { uid: geteuid().as_raw(), ..self.limited_to(READ) }
@@ -124,12 +129,14 @@ impl Access {
         } else if self.gid == own.gid || is_member() {
             Access { uid: own.uid, ..self.clone() }
         } else {
-            Access { mode: if self.is_public() { 0o644 } else { PRIVATE }, ..own }
+            let mode =
+                if self.is_public() { 0o644 | (self.mode & 0o111) } else { PRIVATE | (self.mode & 0o100) };
+            Access { mode, ..own }
         }
     }
 
     /// Applies it to a private file that the caller has just created.
-    fn give_to(&self, file: &File) -> io::Result<()> {
+    pub fn give_to(&self, file: &File) -> io::Result<()> {
         let (Access { uid, gid, mode, acl }, now) = (self.attainable(), file.metadata()?);
         if (now.uid(), now.gid()) != (uid, gid) {
             std::os::unix::fs::fchown(file, Some(uid), Some(gid))?;

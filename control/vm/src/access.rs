@@ -1,33 +1,16 @@
 //! Who can read a file. A copy of it is then made no more public.
 
-use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use rustix::io::Errno;
+use files::access::Access;
 
-/// The extended attribute with a file's ACL.
-pub(crate) const ACL: &str = "system.posix_acl_access";
-const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
-
-/// A file's ACL, if it says more than its mode.
-pub(crate) fn acl(path: &Path) -> io::Result<Option<Vec<u8>>> {
-    let mut value = vec![0; ATTRIBUTE_BYTES_MAX];
-    match rustix::fs::getxattr(path, ACL, &mut value[..]) {
-        Ok(length) => Ok(Some(value[..length].to_vec())),
-        Err(Errno::NODATA | Errno::NOTSUP) => Ok(None),
-        Err(error) => Err(error.into()),
-    }
-}
-
-/// Whether all users can read a regular file and each directory above it. A doubt, such as an ACL, means no.
+/// Whether all users can read a regular file and each directory above it. An error means no.
 pub(crate) fn is_public(path: &Path) -> bool {
     let is_open = |path: &Path| {
-        let has_mode = |found: std::fs::Metadata| match found.is_dir() {
-            true => found.mode() & 0o555 == 0o555,
-            false => found.is_file() && found.mode() & 0o444 == 0o444,
-        };
-        path.metadata().is_ok_and(has_mode) && matches!(acl(path), Ok(None))
+        path.metadata()
+            .is_ok_and(|found| found.is_file() || (found.is_dir() && found.mode() & 0o011 == 0o011))
+            && Access::of(path).is_ok_and(|access| access.is_public())
     };
     path != Path::new("/dev/stdin") && path.canonicalize().is_ok_and(|real| real.ancestors().all(is_open))
 }

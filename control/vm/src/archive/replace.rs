@@ -6,15 +6,15 @@
 use std::fs::{self, File, Metadata, Permissions, TryLockError};
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
+use files::access::Access;
 use files::disk::{self, UNFINISHED};
-use rustix::fs::{CWD, RenameFlags, XattrFlags};
+use rustix::fs::{CWD, RenameFlags};
 use rustix::io::Errno;
 
 use super::listing::{Item, checksum};
-use crate::access;
 
 /// What a new entry may take the place of.
 #[derive(Clone, Copy)]
@@ -92,24 +92,6 @@ pub(super) fn replace(
     }
 }
 
-/// Invariant 2. Returns the permissions that `new` may have: none for its group, if that cannot be the old one.
-fn inherit(new: &File, path: &Path) -> io::Result<u32> {
-    let Some(old) = path.symlink_metadata().ok().filter(Metadata::is_file) else { return Ok(0o777) };
-    match fchown(new, None, Some(old.gid())) {
-        Err(error) if error.kind() == ErrorKind::PermissionDenied => return Ok(0o707),
-        changed => changed?,
-    }
-    let copied = match access::acl(path)? {
-        Some(acl) => rustix::fs::fsetxattr(new, access::ACL, &acl, XattrFlags::empty()),
-        // The directory may have given it one.
-        None => rustix::fs::fremovexattr(new, access::ACL),
-    };
-    match copied {
-        Ok(()) | Err(Errno::NODATA | Errno::NOTSUP) => Ok(0o777),
-        Err(error) => Err(error.into()),
-    }
-}
-
 /// Creates or replaces a regular file in one step. `fill` writes its content.
 pub(crate) fn replace_file(
     path: &Path,
@@ -120,7 +102,11 @@ pub(crate) fn replace_file(
     replace(path, old, |temporary| {
         let mut file = File::options().write(true).create_new(true).mode(0o600).open(temporary)?;
         fill(&mut file)?;
-        file.set_permissions(Permissions::from_mode(mode & inherit(&file, path)?))?;
+        if path.symlink_metadata().is_ok_and(|found| found.is_file()) {
+            Access::of(path).map_err(io::Error::other)?.with_mode(mode).give_to(&file)?;
+        } else {
+            file.set_permissions(Permissions::from_mode(mode & 0o777))?;
+        }
         // A network filesystem may report a full disk only here.
         file.sync_all()
     })

@@ -71,6 +71,7 @@ trap 'rm -f "$new"' EXIT
 trap 'exit 1' TERM
 cat >"$new"
 if [ -e "$to" ]; then chown "$(stat -c %u:%g "$to")" "$new"; chmod "$(stat -c %a "$to")" "$new"; else chmod {mode:o} "$new"; fi
+sync "$new"
 mv -f "$new" "$to"
 "#
     )
@@ -176,12 +177,8 @@ fn store(output: impl Read, to: &Path) -> Result<Omissions> {
         }
         (Some("f"), Some(mode), found) => {
             let mode = found.as_ref().map_or(mode & allowed, MetadataExt::mode);
-            let stored = archive::replace_file(to, Old::Anything, mode, |file| {
-                if let Some(old) = found.as_ref().filter(|_| super::me() == 0) {
-                    std::os::unix::fs::fchown(&*file, Some(old.uid()), Some(old.gid()))?;
-                }
-                io::copy(&mut output, file).map(drop)
-            });
+            let stored =
+                archive::replace_file(to, Old::Anything, mode, |file| io::copy(&mut output, file).map(drop));
             stored.at("write", to).map(|()| Omissions::default())
         }
         _ => refuse("the guest's answer is invalid: it needs stat, cat and tar".into()),
