@@ -9,6 +9,7 @@
 //! config/failover.toml     timeouts and the notification command
 //! master/lock              0600: the active master's guarded lock
 //! master/active            the identity of the active master; replaced by rename every few seconds
+//! master/unsent/           0700: the mail about jobs that the mailer has not taken yet
 //! master/processes/        HOST.PID and HOST.PID.vPROTOCOL: locked by each master process, active or standby
 //! master/failover.accepted the last valid failover.toml
 //! master/settings.accepted the last valid version of the other settings

@@ -9,8 +9,8 @@ License: MIT OR Apache-2.0
 # The package's libdrmaa.so is off the linker's path.
 AutoProv: no
 Requires: e2fsprogs, util-linux
-Recommends: fuse3, iproute, iproute-tc
-Suggests: pmix, qemu-kvm, qemu-img, edk2-ovmf, nftables, xz, bzip2, unzip, zstd, postfix, openssh-clients
+Recommends: fuse3, iproute, iproute-tc, /usr/sbin/sendmail
+Suggests: pmix, qemu-kvm, qemu-img, edk2-ovmf, nftables, xz, bzip2, unzip, zstd, openssh-clients
 
 %description
 Brickyard stores files on the disks of several hosts, and keeps working

@@ -49,6 +49,8 @@ impl Machine {
         for helper in ["mount.brickyard", "mount.fuse.brickyard", "umount.fuse.brickyard"] {
             std::os::unix::fs::symlink("/usr/local/bin/brickyard", sbin.join(helper))?;
         }
+        // Alerts go to root by default, and must not reach the real mailer.
+        std::fs::copy("/bin/true", sbin.join("sendmail"))?;
         let script = format!(
             "set -e
              hostname {name}

@@ -44,6 +44,7 @@ for dir in /etc /usr/sbin /usr/local/lib /usr/local/share; do
   mount -t overlay none -o lowerdir=$dir,upperdir=/srv/upper$dir,workdir=/srv/work$dir $dir
 done
 for helper in mount.brickyard mount.fuse.brickyard umount.fuse.brickyard; do ln -sf /usr/local/bin/brickyard /usr/sbin/$helper; done
+rm -f /usr/sbin/sendmail
 mkdir /srv/brickyard/disk1 /srv/brickyard/systemctl
 cat >/usr/local/bin/systemctl <<'END'
 #!/bin/sh

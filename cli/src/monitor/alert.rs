@@ -91,7 +91,10 @@ pub fn run(options: Options) -> Result<ExitCode> {
 /// Fails unless every destination has taken the message.
 fn test(directory: &Directory, as_json: bool) -> Result<ExitCode> {
     let (rules, results) = (directory.load_rules()?, Mutex::new(Vec::new()));
-    ensure!(rules.has_destination(), "alerts.toml has no mail_to, webhooks or commands: add one");
+    ensure!(
+        rules.has_destination(),
+        "mail_to in alerts.toml is empty: add a recipient, a webhook or a command"
+    );
     if std::io::stderr().is_terminal() {
         eprintln!("Sending a test message to each destination...");
     }

@@ -107,6 +107,9 @@ fn alter(changes: &mut Changes, job: JobId, options: &Options, overrides: &Overr
     {
         return Ok(());
     }
+    if options.mail_at.is_some() || options.mail_to.is_some() {
+        view::warn_of_missing_mailer(&view.layout, &view.settings, &new.notes);
+    }
     let changed = match changes.like_grid_engine() {
         true => answers_of_grid_engine(changes, &new, options),
         false => differences(&old, &new).iter().map(|what| format!("modified {what} of job {job}")).collect(),

@@ -177,6 +177,7 @@ impl Submitter {
         spec.take_over(&new);
         // Refusing before the claim uses up no number. Asking again after it counts concurrent submissions.
         self.check_limit(JobId(u64::MAX))?;
+        view::warn_of_missing_mailer(&self.layout, &self.settings, &spec.notes);
         let within_limit = |id: JobId| {
             self.check_limit(id).or_else(|refusal| void_claim(&self.layout, id).and(Err(refusal)))
         };

@@ -10,6 +10,8 @@ use plan::admission::{self, Rejection, Subject};
 use plan::config::gates;
 use plan::config::resources::IMAGE;
 use plan::config::settings::{InForce, Member, Settings};
+use plan::request::Notes;
+use queue::message::Active;
 use queue::view::{View, host_names};
 use vm::image::Image;
 
@@ -22,6 +24,25 @@ pub(crate) fn settings(layout: &Layout) -> Result<Settings, Failure> {
         warn(&format!("the previous settings stay in force: {mistake}"));
     }
     Ok(in_force.settings)
+}
+
+/// Warns if a job asks for mail, and the master's host has no mailer.
+pub(crate) fn warn_of_missing_mailer(layout: &Layout, settings: &Settings, notes: &Notes) {
+    if notes.mail_at.is_empty() {
+        return;
+    }
+    match queue::masters::active(layout) {
+        // The master may not have read a change of the settings yet.
+        Ok(Some(Active { host, missing_mailer: Some(program), .. }))
+            if settings.policy.mail.mailer() == Some(&program) =>
+        {
+            warn(&format!(
+                "no mail will come until the administrator installs a mailer: the master's host {host} has no {program}"
+            ));
+        }
+        Ok(_) => {}
+        Err(error) => warn(&format!("can't tell whether mail can be sent: {error}")),
+    }
 }
 
 /// Whether the commands print Grid Engine's forms where release 0.2.0 had others.

@@ -31,7 +31,7 @@ const DEFAULT_BOUNDS: [(&str, f64); 5] = [
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Rules {
-    pub(crate) mail_to: Vec<String>,
+    mail_to: Option<Vec<String>>,
     pub(crate) webhooks: Vec<Webhook>,
     /// Lines for `/bin/sh`.
     pub(crate) commands: Vec<String>,
@@ -154,7 +154,7 @@ impl Rules {
 
     fn check(&self) -> Result<(), String> {
         self.mail.check()?;
-        if let Some(address) = self.mail_to.iter().find(|address| !is_mail_address(address)) {
+        if let Some(address) = self.recipients().into_iter().find(|address| !is_mail_address(address)) {
             return Err(format!("mail_to: {address:?} is not a mail address"));
         }
         if let Some(at) = self.webhooks.iter().position(|webhook| webhook.host().is_none()) {
@@ -164,7 +164,7 @@ impl Rules {
         {
             return Err(format!("commands: entry {} is not a command", at + 1));
         }
-        if self.mail_to.len() + self.webhooks.len() + self.commands.len() > DESTINATIONS_MAX {
+        if self.recipients().len() + self.webhooks.len() + self.commands.len() > DESTINATIONS_MAX {
             return Err(format!("there are more than {DESTINATIONS_MAX} recipients, webhooks and commands"));
         }
         if ![self.space.warning, self.space.critical].iter().all(|percent| (0.0..=100.0).contains(percent)) {
@@ -190,10 +190,19 @@ impl Rules {
         Ok(())
     }
 
+    /// The recipients of mail. It is root if the file names no destination and has no `mail_to`.
+    pub(crate) fn recipients(&self) -> Vec<&str> {
+        match &self.mail_to {
+            Some(addresses) => addresses.iter().map(String::as_str).collect(),
+            None if self.webhooks.is_empty() && self.commands.is_empty() => vec!["root"],
+            None => Vec::new(),
+        }
+    }
+
     /// Whether any message is sent.
     #[must_use]
     pub fn has_destination(&self) -> bool {
-        !(self.mail_to.is_empty() && self.webhooks.is_empty() && self.commands.is_empty())
+        !(self.recipients().is_empty() && self.webhooks.is_empty() && self.commands.is_empty())
     }
 
     /// The settings that cannot work, one clause each. They are no mistakes: release 0.2.0 has accepted them, and a host or a
@@ -279,6 +288,21 @@ mod tests {
             let mistake = parse(text).unwrap_err();
             assert!(mistake.starts_with("alerts.toml") && !mistake.contains("secret"), "{mistake}");
         }
+    }
+
+    #[test]
+    fn root_gets_the_alerts_unless_the_file_says_otherwise() {
+        for (text, expected) in [
+            (STOCK, &["root"][..]),
+            ("", &["root"]),
+            ("webhooks = []\n[space]\nwarning = 5", &["root"]),
+            ("mail_to = ['ann']", &["ann"]),
+            ("commands = ['true']", &[]),
+            ("mail_to = []", &[]),
+        ] {
+            assert_eq!(parse(text).unwrap().recipients(), expected, "{text}");
+        }
+        assert!(!parse("mail_to = []").unwrap().has_destination());
     }
 
     #[test]

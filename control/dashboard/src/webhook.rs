@@ -6,7 +6,7 @@
 
 use std::path::PathBuf;
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use ureq::http::{StatusCode, Uri};
 
@@ -15,7 +15,7 @@ const LINES_MAX: usize = 40;
 /// Room for the last line, and for the marks of a code block.
 const RESERVE: usize = 40;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Format {
     /// Brickyard's own, with every alert.
@@ -45,7 +45,7 @@ enum Entry {
     Table(Table),
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(from = "Entry")]
 pub(crate) struct Webhook {
     /// All after its host may be a secret.

@@ -126,7 +126,7 @@ pub fn status(root: &Path) -> Result<Status> {
     layout.cluster_id()?;
     let mut standbys: Vec<_> = processes(&layout)?.into_iter().map(|(process, _)| process).collect();
     let mut leader = None;
-    if let Some(Active { host, pid, term, since_ms }) = active(&layout)? {
+    if let Some(Active { host, pid, term, since_ms, .. }) = active(&layout)? {
         let process = Process { host, pid };
         if standbys.contains(&process) && !is_asked_to_step_down(&layout, term)? {
             standbys.retain(|other| *other != process);

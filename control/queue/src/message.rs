@@ -211,6 +211,9 @@ pub struct Active {
     pub term: u64,
     /// The start of the term, in milliseconds since 1970.
     pub since_ms: i64,
+    /// The mailer that the settings name, if its host lacks it. Release 0.4.0 neither writes nor reads it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub missing_mailer: Option<String>,
 }
 
 #[cfg(test)]

@@ -22,6 +22,7 @@ mod job_snapshots;
 mod mail;
 mod metrics;
 mod offers;
+mod outbox;
 mod outcomes;
 mod owners;
 mod process;
@@ -116,7 +117,7 @@ pub(crate) struct Master {
     nodes: elastic::Nodes,
     owners: owners::Owners,
     cleanup: cleanup::Cleanup,
-    mail: mail::Outbox,
+    outbox: outbox::Outbox,
     since_ms: i64,
     clock: SteadyClock,
     /// Decided in this round, not yet journaled.
@@ -161,7 +162,7 @@ impl Master {
             cleanup: cleanup::Cleanup::new(&layout)?,
             vms: vms::Vms::read(&layout)?,
             nodes: elastic::Nodes::read(&layout)?,
-            mail: mail::Outbox::default(),
+            outbox: outbox::Outbox::resume(&layout, recovered.seq),
             rollbacks: Rollbacks::read(layout.root())?.latest(),
             administrator: layout.administrator()?,
             claims: backlog::Backlog::of_claims(layout.ids()),
@@ -376,7 +377,7 @@ impl Master {
         if matches!(record, Record::Submitted(_)) {
             self.last_submissions = [self.last_submissions[1], Some(Instant::now())];
         }
-        self.mail.note(&record, &self.queue, &self.settings);
+        self.outbox.add(self.seq, mail::letters(&record, &self.queue, &self.settings));
         let effects =
             self.queue.apply(&record).map_err(|c| Error::InvalidRecord { seq: self.seq, reason: c.0 })?;
         self.effects.extend(effects);
@@ -388,12 +389,13 @@ impl Master {
     fn commit(&mut self) -> Result<()> {
         let batch = std::mem::take(&mut self.batch);
         self.journal.follow_version(self.cluster_version)?;
+        self.outbox.store();
         self.journal.append(&batch)?;
         self.tail += batch.len() as u64;
         let effects = std::mem::take(&mut self.effects);
         self.carry_out(effects)?;
         self.ledger.write(batch.iter().filter_map(|record| Some(record.ledger()?.1)))?;
-        self.mail.send(&self.settings.policy.mail, &self.config.hostname);
+        self.outbox.send(&self.settings.policy.mail, &self.config.hostname);
         std::mem::take(&mut self.handled).iter().try_for_each(|path| self.discard(path))
     }
 
@@ -411,7 +413,8 @@ impl Master {
     fn announce(&mut self) -> Result<()> {
         self.next_announcement = Instant::now() + ANNOUNCE_EVERY;
         let (host, pid) = (self.config.hostname.clone(), std::process::id());
-        let active = Active { host, pid, term: self.term(), since_ms: self.since_ms };
+        let missing_mailer = monitor::mail::missing_mailer(&self.settings.policy.mail).map(str::to_owned);
+        let active = Active { host, pid, term: self.term(), since_ms: self.since_ms, missing_mailer };
         self.disk.publish_unsynced(&self.layout.master(), ACTIVE, &sealed::seal_json(MASTER, &active)?, 0o644)
     }
 

@@ -30,6 +30,7 @@ struct Case<'a> {
 fn cluster() -> Cluster {
     let c = Cluster::stock(4);
     c.configure("users.toml", "[[project]]\nname = 'physics'\n");
+    c.configure("scheduler.toml", "[mail]\nsendmail = '/bin/true'\n");
     c
 }
 
@@ -99,7 +100,6 @@ fn grid_engine_scripts_get_what_they_ask_for() {
     Case::run(&c, "sge-serial-limits.sh", 1)
         .shows(&["hard resource_list: h_rt=600,mem_free=1G"])
         .says("One_Core.oID", "slots=1\n");
-    c.configure("scheduler.toml", "[mail]\nsendmail = '/no/such/mailer'\n");
     Case::run(&c, "sge-smp-mail.sh", 1).says("warp.out", "slots=2 hosts=1 pe=smp\n");
     assert_eq!(c.ok("qstat -s z | awk '$1 == 2 { print $NF }'"), "2\n");
     let project = Case::run(&c, "sge-project.sh", 1);

@@ -19,6 +19,10 @@ pub const TESTS: &[(&str, fn())] = &[
     ("job_control::no_public_file_has_a_value_of_a_variable", no_public_file_has_a_value_of_a_variable),
     ("job_control::a_job_saves_its_state_and_moves", a_job_saves_its_state_and_moves),
     ("job_control::mail_goes_through_sendmail", mail_goes_through_sendmail),
+    (
+        "job_control::mail_waits_for_a_mailer_and_its_user_is_told",
+        mail_waits_for_a_mailer_and_its_user_is_told,
+    ),
     ("job_control::a_greylisted_message_comes_later_and_once", a_greylisted_message_comes_later_and_once),
     ("job_control::mail_goes_through_a_relay", mail_goes_through_a_relay),
 ];
@@ -198,6 +202,34 @@ fn mail_goes_through_sendmail() {
             && messages[2].contains("its limit h_rt of 1 s"),
         "{mail}"
     );
+}
+
+fn mail_waits_for_a_mailer_and_its_user_is_told() {
+    let mut c = Cluster::new(1);
+    let mailer = c.file("sendmail");
+    c.configure("scheduler.toml", &format!("[mail]\nsendmail = {mailer:?}\ndomain = 'h'\n"));
+    c.start_master();
+    c.start_agent();
+    eventually("a master", || c.root().join("master/active").exists().then_some(()));
+    for (line, is_told) in [
+        ("qsub -h -b y true", false),
+        ("qsub -h -m n -b y true", false),
+        ("qalter -m e 1", true),
+        ("qalter -N renamed 1", false),
+        ("sbatch -H --mail-type=END --wrap true", true),
+        ("scontrol update JobId=2 MailType=END", true),
+        ("qsub -cwd -sync y -m e -M ann -b y true", true),
+    ] {
+        let said = c.sh(line);
+        assert_eq!((said.code, said.err.contains("no mail will come")), (0, is_told), "{line}: {said:?}");
+    }
+    let mut crashed = c.master.take().unwrap();
+    crashed.kill().unwrap();
+    crashed.wait().unwrap();
+    c.script("sendmail", "#!/bin/sh\necho $5 >>$(dirname $0)/mail\n");
+    c.ok("chmod +x sendmail");
+    c.start_master();
+    c.wait_text("mail", "ann@h\n");
 }
 
 fn a_greylisted_message_comes_later_and_once() {

@@ -15,6 +15,7 @@ const BUSY_JOB: &str = "mkdir -m 777 secret-project
     echo 'i=0; while true >/mnt/brickyard/work/secret-project/$i; do i=$((i + 1)); done' >busy.sh";
 const SUBMIT_BUSY_JOB: &str = r#"brickyard qsub -cwd -N "<script>busy" /mnt/brickyard/work/busy.sh"#;
 const RULES: &str = r#"
+mail_to = []
 [rule]
 background_paused.after = '0s'
 queue_error.after = '0s'

@@ -3,12 +3,15 @@
 //! 1. A destination gets its messages in order, so the end of an alert never comes before its beginning.
 //! 2. A temporary failure is retried, a final one blocks nothing, and a message that was accepted is not sent again
 //!    (`only_a_temporary_failure_is_retried`).
+//! 3. A message is in the spool until it is sent or dropped, so the next dashboard sends it (`waiting_messages_outlast_a_restart`).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use monitor::mail::missing_mailer;
+use monitor::mail::spool::Spool;
 use monitor::now_s;
 use plan::config::mail::MailConfig;
 use serde::{Deserialize, Serialize};
@@ -80,7 +83,9 @@ impl Shared {
             self.drop_message(failed);
             return;
         }
-        if earlier.is_none() {
+        // Many hosts have no mailer. The first page and `alert list` say so.
+        let lacks_mailer = matches!(to, Destination::Mail(_)) && missing_mailer(&self.mail).is_some();
+        if earlier.is_none() && !lacks_mailer {
             tracing::warn!(
                 to = failed.destination,
                 error = failed.error,
@@ -98,46 +103,82 @@ impl Shared {
     }
 }
 
+/// A message in the queue of one destination.
+#[derive(Debug)]
+struct Waiting {
+    /// Its number in the spool.
+    number: u64,
+    message: Arc<Message>,
+    /// When this process has queued it.
+    since: Instant,
+}
+
 /// The queues of all destinations.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
-    queues: BTreeMap<Destination, SyncSender<Arc<Message>>>,
+    queues: BTreeMap<Destination, SyncSender<Waiting>>,
     shared: Arc<Mutex<Shared>>,
+    /// `None` for a dashboard without a directory, which sends nothing.
+    spool: Option<Spool>,
+    /// The highest number in the spool.
+    last_number: u64,
 }
 
 impl Outbox {
+    /// Queues the messages that an earlier dashboard has left.
+    pub fn resume(spool: Spool, rules: &Rules) -> Outbox {
+        let mut outbox = Outbox { spool: Some(spool.clone()), ..Outbox::default() };
+        outbox.apply(rules);
+        for (number, (to, message)) in spool.load::<(Destination, Message)>() {
+            outbox.last_number = number;
+            outbox.enqueue(&spool, &to, Arc::new(message));
+        }
+        outbox
+    }
+
     /// Applies the rules, also to the messages that wait, and queues a message for each destination.
     pub fn send(&mut self, rules: &Rules, message: Option<Message>) {
-        let (names, mut shared) = (BTreeMap::from_iter(Destination::all(rules)), lock(&self.shared));
-        (shared.mail, shared.names) = (rules.mail.clone(), names.clone());
-        shared.retried.retain(|destination, _| names.contains_key(destination));
-        shared.dropped.retain(|failed| now_s().abs_diff(failed.since_s) < DROPPED_SHOWN_S);
-        self.queues.retain(|destination, _| names.contains_key(destination));
-        drop(shared);
-        let Some(message) = message.map(Arc::new) else { return };
-        for (to, destination) in names {
-            let full = |_| format!("{BACKLOG} messages wait already");
-            if let Err(error) =
-                self.queue(&to).and_then(|queue| queue.try_send(message.clone()).map_err(full))
-            {
-                let subject = message.letter.subject.clone();
-                lock(&self.shared).drop_message(Failed {
-                    destination,
-                    subject,
-                    error,
-                    since_s: now_s(),
-                    is_retried: false,
-                });
-            }
+        self.apply(rules);
+        let Some((spool, message)) = self.spool.clone().zip(message.map(Arc::new)) else { return };
+        for (to, _) in Destination::all(rules) {
+            self.last_number += 1;
+            spool.put(self.last_number, &(&to, &*message));
+            self.enqueue(&spool, &to, message.clone());
         }
     }
 
-    fn queue(&mut self, destination: &Destination) -> Result<&SyncSender<Arc<Message>>, String> {
+    fn apply(&mut self, rules: &Rules) {
+        let (names, mut shared) = (BTreeMap::from_iter(Destination::all(rules)), lock(&self.shared));
+        shared.retried.retain(|destination, _| names.contains_key(destination));
+        shared.dropped.retain(|failed| now_s().abs_diff(failed.since_s) < DROPPED_SHOWN_S);
+        self.queues.retain(|destination, _| names.contains_key(destination));
+        (shared.mail, shared.names) = (rules.mail.clone(), names);
+    }
+
+    /// Queues the message that has the last number.
+    fn enqueue(&mut self, spool: &Spool, to: &Destination, message: Arc<Message>) {
+        let subject = message.letter.subject.clone();
+        let waiting = Waiting { number: self.last_number, message, since: Instant::now() };
+        let full = |_| format!("{BACKLOG} messages wait already");
+        let Err(error) = self.queue(spool, to).and_then(|queue| queue.try_send(waiting).map_err(full)) else {
+            return;
+        };
+        spool.remove(self.last_number);
+        let mut shared = lock(&self.shared);
+        if let Some(destination) = shared.names.get(to).cloned() {
+            shared.drop_message(Failed { destination, subject, error, since_s: now_s(), is_retried: false });
+        }
+    }
+
+    fn queue(&mut self, spool: &Spool, destination: &Destination) -> Result<&SyncSender<Waiting>, String> {
         if !self.queues.contains_key(destination) {
-            let ((queue, messages), to, shared) =
-                (sync_channel(BACKLOG), destination.clone(), self.shared.clone());
+            let (queue, messages) = sync_channel::<Waiting>(BACKLOG);
+            let (to, shared, spool) = (destination.clone(), self.shared.clone(), spool.clone());
             let run = move || {
-                messages.into_iter().for_each(|message: Arc<Message>| deliver(&to, &message, &shared))
+                for waiting in messages {
+                    deliver(&to, &waiting, &shared);
+                    spool.remove(waiting.number);
+                }
             };
             std::thread::Builder::new()
                 .name("alert-sender".into())
@@ -155,7 +196,7 @@ impl Outbox {
     }
 }
 
-fn deliver(to: &Destination, message: &Message, shared: &Mutex<Shared>) {
+fn deliver(to: &Destination, Waiting { message, since, .. }: &Waiting, shared: &Mutex<Shared>) {
     let mut pause = FIRST_PAUSE;
     while lock(shared).names.contains_key(to) {
         let config = lock(shared).mail.clone();
@@ -163,7 +204,7 @@ fn deliver(to: &Destination, message: &Message, shared: &Mutex<Shared>) {
             lock(shared).retried.remove(to);
             return;
         };
-        let retry_after = failure.retry_after.filter(|_| message.written.elapsed() < RETRY_FOR);
+        let retry_after = failure.retry_after.filter(|_| since.elapsed() < RETRY_FOR);
         lock(shared).note(to, message, failure.text, retry_after.is_some());
         let Some(least) = retry_after else { return };
         std::thread::sleep(pause.max(least));
@@ -188,6 +229,18 @@ pub fn test(rules: &Rules, report: impl Fn(&str, Result<(), String>) + Sync) {
 mod tests {
     use super::*;
 
+    fn message(subject: &str) -> Message {
+        let mut message = Message::test().unwrap();
+        message.letter.subject = subject.into();
+        message
+    }
+
+    fn until(holds: impl Fn() -> bool) {
+        while !holds() {
+            std::thread::sleep(Duration::from_millis(20));
+        }
+    }
+
     #[test]
     fn only_a_temporary_failure_is_retried() {
         let dir = tempfile::tempdir().unwrap();
@@ -197,21 +250,48 @@ mod tests {
             dir.path().display()
         );
         let rules = Rules::parse(&format!("commands = ['{line}']"), "alerts.toml".as_ref()).unwrap();
-        let mut outbox = Outbox::default();
+        let mut outbox = Outbox::resume(Spool(dir.path().join("unsent")), &rules);
         for subject in ["a", "b", "c"] {
-            let mut message = Message::test().unwrap();
-            message.letter.subject = subject.into();
-            outbox.send(&rules, Some(message));
+            outbox.send(&rules, Some(message(subject)));
         }
         let tries = || std::fs::read_to_string(dir.path().join("tries")).unwrap_or_default();
-        while tries().lines().count() < 4 {
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        until(|| tries().lines().count() >= 4);
         assert_eq!(tries(), "a\nb\nb\nc\n");
         let failures = outbox.failures();
         assert!(
             matches!(&failures[..], [Failed { subject, is_retried: false, .. }] if subject == "a"),
             "{failures:?}"
         );
+    }
+
+    #[test]
+    fn waiting_messages_outlast_a_restart() {
+        let dir = tempfile::tempdir().unwrap();
+        let spool = Spool(dir.path().join("unsent"));
+        let rules = |mailer: &str, more: &str| {
+            let text = format!("mail.sendmail = '{}/{mailer}'\n{more}", dir.path().display());
+            Rules::parse(&text, "alerts.toml".as_ref()).unwrap()
+        };
+        let stored = || spool.load::<(Destination, Message)>();
+        let relay = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let others = format!(
+            "mail_to = ['root']\ncommands = ['exit 75']\nwebhooks = [{{ url = 'http://{}/', format = 'teams' }}]",
+            relay.local_addr().unwrap()
+        );
+        let before = rules("missing", &others);
+        let mut first = Outbox::resume(spool.clone(), &before);
+        first.send(&before, Some(message("began")));
+        first.send(&before, Some(message("ended")));
+        let destinations = Vec::from_iter(Destination::all(&before).into_iter().map(|(to, _)| to));
+        let kept = Vec::from_iter(stored().into_iter().map(|(_, (to, _))| to));
+        assert_eq!(kept, [destinations.clone(), destinations].concat());
+
+        // The messages for the destinations that the rules no longer have are removed.
+        files::publish(&dir.path().join("mailer"), b"#!/bin/sh\ngrep ^Subject >>$0.sent\n", 0o755).unwrap();
+        let after = rules("mailer", "");
+        Outbox::resume(spool.clone(), &after).send(&after, Some(message("new")));
+        until(|| std::fs::read_dir(&spool.0).unwrap().next().is_none());
+        let sent = std::fs::read_to_string(dir.path().join("mailer.sent")).unwrap();
+        assert_eq!(sent, "Subject: began\nSubject: ended\nSubject: new\n");
     }
 }

@@ -7,6 +7,7 @@ use files::Stop;
 use ha::hook;
 use monitor::mail;
 use plan::config::mail::MailConfig;
+use serde::{Deserialize, Serialize};
 use ureq::tls::{PemItem, RootCerts, TlsConfig};
 
 use super::message::Message;
@@ -24,7 +25,8 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
 /// The exit code by which a command asks for another try: `EX_TEMPFAIL`.
 const TRY_AGAIN: i32 = 75;
 
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub(super) enum Destination {
     Mail(String),
     Webhook(Webhook),
@@ -47,7 +49,10 @@ impl Failure {
 impl Destination {
     /// Those of the rules, each once, with a name for people. The rest of a URL or of a command may be a secret.
     pub fn all(rules: &Rules) -> Vec<(Destination, String)> {
-        let mails = rules.mail_to.iter().map(|to| (Destination::Mail(to.clone()), format!("mail to {to}")));
+        let mails = rules
+            .recipients()
+            .into_iter()
+            .map(|to| (Destination::Mail(to.to_owned()), format!("mail to {to}")));
         let webhooks = rules.webhooks.iter().zip(1..).map(|(webhook, number)| {
             (
                 Destination::Webhook(webhook.clone()),

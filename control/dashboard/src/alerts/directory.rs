@@ -6,6 +6,7 @@
 //! state-2.json    format 2: the alerts of the kinds that release 0.3.0 has added, once there has been one
 //! state-3.json    format 3: the same for the later kinds
 //! delivery.json   format 1: what keeps messages from arriving
+//! unsent/         0700: one file for each message and destination that it has not reached
 //! silences.json   format 1
 //! lock            locked by the dashboard
 //! silences.lock   locked while a silence is added
@@ -21,6 +22,7 @@ use std::path::{Path, PathBuf};
 use files::access::{self, Access};
 use files::text_file::refuse;
 use files::{Error, Result};
+use monitor::mail::spool::Spool;
 use monitor::now_s;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -137,6 +139,10 @@ impl Directory {
             files::saved::mark(&directory.rules(), STOCK.as_bytes());
         }
         Ok((directory, lock))
+    }
+
+    pub(super) fn spool(&self) -> Spool {
+        Spool(self.0.join("unsent"))
     }
 
     fn rules(&self) -> PathBuf {

@@ -1,9 +1,9 @@
 //! The message about the alerts that have begun or ended in one step.
 
 use std::cmp::Reverse;
-use std::time::Instant;
 
 use monitor::mail::Letter;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::engine::Notice;
@@ -11,7 +11,7 @@ use crate::format;
 
 const SUBJECT_CHARS_MAX: usize = 150;
 
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Message {
     /// It has no recipient yet.
     pub letter: Letter,
@@ -19,7 +19,6 @@ pub(super) struct Message {
     pub lines: Vec<String>,
     /// `sender` and `alerts`.
     pub details: Value,
-    pub written: Instant,
 }
 
 pub(super) fn headline(notice: &Notice) -> String {
@@ -37,12 +36,7 @@ impl Message {
         );
         let sender = files::names::hostname();
         let letter = Letter::new(Vec::new(), subject, format!("{body}Sent by the dashboard on {sender}.\n"));
-        Some(Message {
-            letter,
-            lines,
-            details: json!({ "sender": sender, "alerts": alerts }),
-            written: Instant::now(),
-        })
+        Some(Message { letter, lines, details: json!({ "sender": sender, "alerts": alerts }) })
     }
 
     /// `None` without a notice.

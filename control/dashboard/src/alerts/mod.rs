@@ -11,7 +11,7 @@ pub mod silences;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use monitor::now_s;
+use monitor::{mail, now_s};
 
 use crate::lock;
 use crate::observation::Observer;
@@ -60,6 +60,7 @@ impl Alerts {
         if let Some(directory) = &watcher.directory {
             (watcher.board.rules, watcher.board.engine) =
                 (directory.load_rules()?, directory.state()?.engine);
+            watcher.outbox = Outbox::resume(directory.spool(), &watcher.board.rules);
         }
         let board = Arc::new(Mutex::new(Arc::new(watcher.board.clone())));
         let shown = Arc::downgrade(&board);
@@ -116,6 +117,7 @@ impl Watcher {
         for notice in &notices {
             tracing::info!(alert = notice.alert.finding.id(), "{}", message::headline(notice));
         }
+        // The message is stored before the state, so a crash between the two repeats it and does not lose it.
         self.outbox.send(&board.rules, Message::of(&notices));
         let ids = Vec::from_iter(board.engine.active.keys().cloned());
         let is_due =
@@ -128,9 +130,13 @@ impl Watcher {
         if self.directory.is_none() {
             notes.push("no messages are sent, because this dashboard runs without --alerts DIR".into());
         } else if !board.rules.has_destination() {
-            notes.push(
-                "no messages are sent, because alerts.toml has no mail_to, webhooks or commands".into(),
-            );
+            notes.push("no messages are sent, because mail_to in alerts.toml is empty".into());
+        } else if !board.rules.recipients().is_empty()
+            && let Some(program) = mail::missing_mailer(&board.rules.mail)
+        {
+            notes.push(format!(
+                "no mail is sent, because this host has no mailer {program}: install one, or set smtp in alerts.toml"
+            ));
         }
         let delivery = Delivery { failures: self.outbox.failures(), notes };
         if let Some(directory) = self.directory.as_ref().filter(|_| self.delivery.as_ref() != Some(&delivery))

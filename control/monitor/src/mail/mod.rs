@@ -3,8 +3,10 @@
 //! 1. A failure names the recipients for whom another try may succeed. It never names one for whom the mailer has taken the
 //!    message (`only_a_recipient_with_a_temporary_refusal_is_tried_again`).
 //! 2. Each try has the same `Message-ID`, so a reader can drop the copy that a lost answer causes.
+//! 3. A missing mailer is a temporary failure (`a_missing_mailer_is_a_temporary_failure`).
 
 mod smtp;
+pub mod spool;
 
 use std::time::Duration;
 
@@ -13,12 +15,19 @@ use ha::hook;
 use mail_builder::MessageBuilder;
 use mail_builder::headers::raw::Raw;
 use plan::config::mail::{MailConfig, is_mail_address};
+use serde::{Deserialize, Serialize};
 
 /// The time limit of `sendmail`.
 const TIME_LIMIT: Duration = Duration::from_secs(30);
-/// The exit codes after which `sendmail` is not tried again: `EX_USAGE`, `EX_DATAERR`, `EX_NOUSER` and `EX_NOPERM`, and the
-/// shell's for a missing program.
-const FINAL_CODES: [i32; 6] = [64, 65, 67, 77, 126, 127];
+/// The exit codes after which `sendmail` is not tried again: `EX_USAGE`, `EX_DATAERR`, `EX_NOUSER` and `EX_NOPERM`.
+const FINAL_CODES: [i32; 4] = [64, 65, 67, 77];
+
+/// The mailer, if mail needs it and this host cannot run it. A name without a directory is left to the shell's search.
+#[must_use]
+pub fn missing_mailer(config: &MailConfig) -> Option<&str> {
+    let is_missing = |path: &&str| rustix::fs::access(*path, rustix::fs::Access::EXEC_OK).is_err();
+    config.mailer().filter(|program| program.contains('/')).filter(is_missing)
+}
 
 /// Puts into words why rustls refuses the certificate of a plain `openssl req -x509`.
 #[must_use]
@@ -30,7 +39,7 @@ pub fn explain_tls(error: &str) -> String {
 }
 
 /// One message.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Letter {
     /// Each has passed [`is_mail_address`].
     pub to: Vec<String>,
@@ -72,7 +81,9 @@ impl Failure {
 pub fn deliver(config: &MailConfig, host: &str, letter: &Letter) -> Result<(), Failure> {
     let domain = config.domain.as_deref().unwrap_or(host);
     let complete = |address: &str| {
-        if address.contains('@') { address.to_owned() } else { format!("{address}@{domain}") }
+        // A mailer always knows its own root, but may take the host's short name for another host.
+        let is_own_root = address == "root" && config.domain.is_none() && config.mailer().is_some();
+        if address.contains('@') || is_own_root { address.to_owned() } else { format!("{address}@{domain}") }
     };
     // A relay that wants a login takes only that user's own address.
     let own = config.user.as_deref().filter(|user| user.contains('@') && is_mail_address(user));
@@ -80,6 +91,9 @@ pub fn deliver(config: &MailConfig, host: &str, letter: &Letter) -> Result<(), F
     let to: Vec<String> = letter.to.iter().map(|address| complete(address)).collect();
     if to.is_empty() {
         return Err(Failure::new("the owner's name is not a mail address: use qsub -M".into(), &to, false));
+    }
+    if let Some(program) = missing_mailer(config) {
+        return Err(Failure::new(format!("{host} has no mailer {program}"), &to, true));
     }
     let message = MessageBuilder::new()
         .from(from.as_str())
@@ -172,5 +186,21 @@ mod tests {
             deliver(&config, "h", &letter).err().map(|failure| failure.retry.len())
         };
         assert_eq!(["0", "75", "67"].map(retries), [None, Some(1), Some(0)]);
+    }
+
+    #[test]
+    fn a_missing_mailer_is_a_temporary_failure() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = |name: &str| dir.path().join(name).display().to_string();
+        std::fs::write(file("plain"), "").unwrap();
+        std::os::unix::fs::symlink("gone", file("link")).unwrap();
+        let letter = Letter::new(vec!["root".into(), "ann".into()], "s".into(), "b".into());
+        for sendmail in [file("gone"), file("plain"), file("link"), "brickyard-no-such-mailer".into()] {
+            let mut config = MailConfig { sendmail, ..MailConfig::default() };
+            assert_eq!(missing_mailer(&config).is_some(), config.sendmail.starts_with('/'));
+            assert_eq!(deliver(&config, "h", &letter).unwrap_err().retry, ["root", "ann@h"]);
+            config.smtp = Some("127.0.0.1".into());
+            assert_eq!(missing_mailer(&config), None);
+        }
     }
 }

@@ -94,6 +94,11 @@ impl MailConfig {
         Err(format!("mail: {fault}"))
     }
 
+    /// The program that takes the messages, unless a relay does.
+    pub fn mailer(&self) -> Option<&str> {
+        self.smtp.is_none().then_some(&self.sendmail)
+    }
+
     /// The relay, if there is one. Without `tls`, port 465 means implicit TLS, and a login or an authority means STARTTLS.
     ///
     /// # Errors

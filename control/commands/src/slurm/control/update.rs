@@ -165,6 +165,9 @@ fn check(view: &View, old: &NewJob, new: &mut NewJob) -> Result<(), Failure> {
     if new.waits.conditions != old.waits.conditions && !new.waits.conditions.is_empty() {
         outcomes::note(view, new)?.map_err(|rejection| Failure::new(rejection.text))?;
     }
+    if new.notes.mail_at != old.notes.mail_at || new.notes.mail_to != old.notes.mail_to {
+        view::warn_of_missing_mailer(&view.layout, &view.settings, &new.notes);
+    }
     if let Some(owner) = users::by_uid(new.uid)?.filter(|_| new.request != old.request) {
         view::admit(&view.layout, &view.settings, new, &owner)?
             .map_err(|rejection| Failure::new(rejection.text))?;
