@@ -4,6 +4,7 @@
 //! id                       which cluster this is: 32 hex digits, made once
 //! bin/ARCH/qrsh            where Open MPI looks for `qrsh`
 //! bin/slurm/               Slurm's commands, for a Slurm job on a host that has no links to them
+//! clashes/HOST             empty: the host's own users clash with the cluster's accounts  (from its node daemon)
 //! config/                  queues.toml, hosts.toml, users.toml, scheduler.toml, machines.toml: see `plan::config::settings`
 //! config/compatibility.toml  where the cluster follows Grid Engine, and where release 0.2.0
 //! config/failover.toml     timeouts and the notification command

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::Site;
 use crate::records::{self, Version};
+use crate::users::local::LocalIds;
 
 /// How far an installer has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,6 +45,8 @@ pub struct Boot {
     pub sync_error: Option<String>,
     /// The daemon's protocol version. Release 0.2.0 neither writes nor reads it.
     pub protocol: Option<u16>,
+    /// The host's own users and groups. Release 0.4.0 neither writes nor reads them.
+    pub local_ids: Option<LocalIds>,
 }
 
 /// Whether a machine's daemon runs. After a crash this stays true until the machine's mount loses its locks.

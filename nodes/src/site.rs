@@ -5,7 +5,8 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use files::layout::Layout;
+use files::disk::Disk;
+use files::layout::{self, Layout};
 
 use crate::records;
 
@@ -22,7 +23,7 @@ use crate::records;
 /// keys/NAME              a node's SSH host key
 /// reports/NAME           the last report of a node's installer
 /// reports/NAME.disks     what the boot server knows of the node's disks
-/// running/NAME           what a node has booted; its daemon locks NAME.lock
+/// running/NAME           what a node has booted, and its own users; its daemon locks NAME.lock
 /// held/HOST              the queues that are disabled until the host's node has rebooted
 /// subnets/NETWORK        a subnet on which a boot server has run
 /// unknown/NETWORK        the machines that have asked for an address there, and are no nodes
@@ -154,6 +155,23 @@ impl Site {
 
     pub(crate) fn upgrade(&self) -> PathBuf {
         self.nodes().join("upgrade")
+    }
+
+    pub(crate) fn clash_mark(&self, host: &str) -> PathBuf {
+        Layout::new(&self.root).clashes().join(host)
+    }
+
+    /// Shows all users whether a host's own users clash with the accounts.
+    pub(crate) fn mark_clash(&self, host: &str, has_clash: bool) -> Result<()> {
+        let mark = self.clash_mark(host);
+        match (layout::exists(&mark)?, has_clash) {
+            (false, true) => {
+                layout::make(&Disk::default(), &Layout::new(&self.root).clashes(), layout::OURS, false)?;
+                Ok(files::publish(&mark, b"", 0o644)?)
+            }
+            (true, false) => records::remove(&mark),
+            _ => Ok(()),
+        }
     }
 
     /// Waits until no other process changes nodes, groups or accounts.

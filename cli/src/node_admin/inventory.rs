@@ -12,6 +12,7 @@ use files::host_list;
 use nodes::inventory::csv::{self, Imported};
 use nodes::inventory::{self, Change, Inventory, Node, Role};
 use nodes::presence::{self, Stage};
+use nodes::users::local::{Clash, Hosts};
 use nodes::values::{Bmc, DiskName, ImageName, Label, List, Mac};
 use nodes::{Site, agents, subnets};
 use serde::Serialize;
@@ -290,11 +291,12 @@ struct Row {
 }
 
 impl Row {
-    fn of(site: &Site, node: Node) -> Result<Row> {
+    fn of(site: &Site, node: Node, clashes: &[Clash]) -> Result<Row> {
         let (assigned_image, boot) =
             (inventory::image_of(site, &node)?, presence::running(site, &node.name)?);
         let running_image = boot.as_ref().and_then(|boot| boot.image.clone());
         let is_outdated = assigned_image.is_some() && assigned_image.as_deref() != running_image.as_deref();
+        let clash = clashes.iter().find(|clash| clash.host == *node.name).map(Clash::to_string);
         let (state, note) = match (boot, presence::report(site, &node.name)?) {
             (Some(boot), _) => {
                 let script =
@@ -303,7 +305,11 @@ impl Row {
                     .then(|| "takes no jobs until it has rebooted".to_owned());
                 (
                     "up",
-                    script.or(boot.sync_error).or(held).or(is_outdated.then(|| "needs an update".to_owned())),
+                    script
+                        .or(clash)
+                        .or(boot.sync_error)
+                        .or(held)
+                        .or(is_outdated.then(|| "needs an update".to_owned())),
                 )
             }
             (None, Some(report)) => {
@@ -322,8 +328,12 @@ impl Row {
 
 pub fn list(control: &ControlOptions, which: Option<&str>) -> Result<()> {
     let site = site(control)?;
-    let rows =
-        select(&site, which)?.into_iter().map(|node| Row::of(&site, node)).collect::<Result<Vec<_>>>()?;
+    // The daemons report a wrong file of an account, so the list has that as their note.
+    let clashes = Hosts::reported(&site)?.clashes(&nodes::users::list(&site).unwrap_or_default());
+    let rows = select(&site, which)?
+        .into_iter()
+        .map(|node| Row::of(&site, node, &clashes))
+        .collect::<Result<Vec<_>>>()?;
     control.print(&rows, |rows| {
         let mut table = Table::new(&["node", "mac", "address", "group", "role", "image", "state", "note"]);
         for Row { node, state, assigned_image, note, .. } in rows {

@@ -1,11 +1,12 @@
 //! `brickyard user`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
+use nodes::users::local::Hosts;
 use nodes::users::{self, Account, Request};
 use nodes::values::{AccountName, FullName, Shell};
 use nodes::{Site, presence};
@@ -33,7 +34,9 @@ enum Command {
     /// For a user who exists, it adds the keys and changes what is given. Where LDAP or sssd provides the accounts, it
     /// makes none, and does only the rest.
     Add(AddOptions),
-    /// Show the users
+    /// Fail if a local user or group of this host clashes with an account
+    Check,
+    /// Show the users, and their clashes with the local users of the hosts
     List,
     /// Remove a user's account from all nodes; the home stays
     Remove { name: AccountName },
@@ -42,7 +45,7 @@ enum Command {
 #[derive(Debug, Args)]
 struct AddOptions {
     name: AccountName,
-    /// The numeric user id [default: the user's on this host, or else the next free one from 2000]
+    /// The numeric user id [default: the user's on this host, or else the next one from 2000 that is free on all hosts]
     #[arg(long, value_name = "N")]
     uid: Option<u32>,
     /// The primary group and the access list; both are created if they are new [default: users]
@@ -78,6 +81,7 @@ fn add(
     if !account.external {
         await_daemon(site, &account)?;
     }
+    warn_of_clashes(site, std::slice::from_ref(&account))?;
     if quota.is_some() {
         let limit = quota::SetOptions {
             dir: account.home(site),
@@ -89,6 +93,19 @@ fn add(
         quota::run(quota::Command::Set(limit)).context("the user is added, but the quota is not set")?;
     }
     Ok(account)
+}
+
+fn warn_of_clashes(site: &Site, accounts: &[Account]) -> Result<()> {
+    for clash in Hosts::reported(site)?.clashes(accounts) {
+        eprintln!("brickyard: warning: {}", plain(&clash.to_string()));
+    }
+    Ok(())
+}
+
+/// Refuses this host if its own users or groups clash with the accounts.
+pub fn check_this_host(site: &Site) -> Result<()> {
+    let accounts = users::list(site)?;
+    Hosts::only(&own_host(), Path::new("/"), &accounts)?.admit(&accounts)
 }
 
 /// Waits until the user can log in on this host. Warns if no daemon will make the account.
@@ -134,10 +151,12 @@ pub fn run(Options { command, control }: Options) -> Result<ExitCode> {
             let Account { name, uid, group, .. } = account;
             println!("{name}: uid {uid}, group {group}, home {}", account.home(&site).display());
         })?,
+        Command::Check => check_this_host(&site)?,
         Command::List => {
-            let accounts: Vec<_> =
-                users::list(&site)?.into_iter().filter(|account| !account.removed).collect();
+            let all = users::list(&site)?;
+            let accounts: Vec<_> = all.iter().filter(|account| !account.removed).cloned().collect();
             control.print(&accounts, |accounts| print_table(accounts))?;
+            warn_of_clashes(&site, &all)?;
         }
         Command::Remove { name } => control.print(&users::remove(&site, &name)?, |account| {
             println!("{name}: removed; {} stays", account.home(&site).display());

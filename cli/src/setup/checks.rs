@@ -193,8 +193,9 @@ pub fn mount_point(dir: &Path) -> Result<()> {
         "/etc/fstab has a line for {shown}: remove it, or give --mount another directory"
     );
     if let Some(mount) = files::mounts::read()?.into_iter().rfind(|mount| mount.path == real) {
+        // An interrupted `join` can leave the mount through which it checks the users.
         ensure!(
-            mount.is_brickyard() && line.is_some(),
+            mount.is_brickyard() && (line.is_some() || Path::new(super::present::TOKEN_FILE).exists()),
             "{} is mounted on {shown}: unmount it, or give --mount another directory",
             mount.source.display()
         );

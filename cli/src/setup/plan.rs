@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use files::layout::Layout;
 use nodes::Site;
 use nodes::inventory::Inventory;
@@ -24,6 +24,7 @@ use super::units::{self, AGENT, DASHBOARD, DEFAULT_MOUNT, MASTER, NODE};
 use crate::connect::{connection, joining};
 use crate::dirs::{self, namespace_dir};
 use crate::node_admin::own_host;
+use crate::node_admin::user::check_this_host;
 
 /// The number of hosts that become namespace servers and masters.
 pub const NAMESPACE_SERVERS: usize = 3;
@@ -69,6 +70,10 @@ pub struct Plan {
 
 fn exists(path: &'static str) -> impl Fn() -> Result<bool> {
     move || Ok(Path::new(path).exists())
+}
+
+fn is_mounted(dir: &Path) -> Result<bool> {
+    Ok(files::mounts::read()?.iter().any(|found| found.is_brickyard() && found.path == dir))
 }
 
 fn make_dir(dir: &Path) -> Step {
@@ -197,8 +202,9 @@ impl Plan {
     /// The steps that need a cluster with a brick: the mount, and the daemons that work through it.
     pub fn mount_steps(&self) -> Result<Vec<Step>> {
         let mount = PathBuf::from(&self.mount);
-        let mut steps =
-            vec![make_dir(&mount), self.get_client_credential(), add_to_fstab(&self.fstab_line())];
+        let mut steps = vec![make_dir(&mount), self.get_client_credential()];
+        steps.extend((!self.is_first && self.present.mount.is_none()).then(|| self.check_users()));
+        steps.push(add_to_fstab(&self.fstab_line()));
         let daemons =
             if self.namespace.is_some() { &[NODE, AGENT, MASTER, DASHBOARD][..] } else { &[NODE, AGENT] };
         for daemon in daemons.iter().filter(|_| self.mount != DEFAULT_MOUNT) {
@@ -206,10 +212,7 @@ impl Plan {
         }
         steps.push(Step::command(["systemctl", "daemon-reload"]));
         // systemd mounts it, so that the mount's process does not end with the administrator's session.
-        let is_mounted = move || {
-            Ok(files::mounts::read()?.iter().any(|found| found.is_brickyard() && found.path == mount))
-        };
-        let start = Step::command(["systemctl", "start", &self.mount]).unless(is_mounted);
+        let start = Step::command(["systemctl", "start", &self.mount]).unless(move || is_mounted(&mount));
         steps.push(start.says(format!("filesystem:       {}", self.mount)));
         if self.namespace.is_some() {
             steps.push(units::enable(MASTER.unit));
@@ -288,6 +291,28 @@ impl Plan {
             connection::runtime()?.block_on(obtained).map(drop)
         };
         Step::call(format!("{mount} && umount {}", self.mount), obtain).unless(exists(CLIENT_CREDENTIAL))
+    }
+
+    /// Compares the host's users with the accounts, through a mount that only root can use. A local user with an account's
+    /// uid would own that account's files.
+    fn check_users(&self) -> Step {
+        let source = format!("{}:/", self.server_list());
+        let options = format!("cred={CLIENT_CREDENTIAL},noallow_other");
+        let mount = ["mount", "-t", "brickyard", &source, &self.mount, "-o", &options].map(str::to_owned);
+        let dir = PathBuf::from(&self.mount);
+        let shown = format!("{} && brickyard user check; umount {}", shell_line(&mount), self.mount);
+        Step::call(shown, move || {
+            // An interrupted run may have left it.
+            if !is_mounted(&dir)? {
+                step::output(&mount)?;
+            }
+            let root = dir.join(".cluster");
+            let has_accounts = root.join("nodes").exists();
+            let checked =
+                if has_accounts { Site::open(&root).and_then(|site| check_this_host(&site)) } else { Ok(()) };
+            let unmounted = step::output([Path::new("umount"), &dir]);
+            checked.context("mend this, and run `brickyard join` again").and(unmounted.map(drop))
+        })
     }
 
     fn fstab_line(&self) -> Line {

@@ -175,6 +175,7 @@ impl Submitter {
         let mut new = self.job(spec);
         formats::fit_to_cluster(&self.layout, &mut new)?;
         spec.take_over(&new);
+        spec.submitter.clone_from(&self.me.name);
         // Refusing before the claim uses up no number. Asking again after it counts concurrent submissions.
         self.check_limit(JobId(u64::MAX))?;
         view::warn_of_missing_mailer(&self.layout, &self.settings, &spec.notes);

@@ -233,6 +233,13 @@ fn scheduler(seen: &Observation, rules: &Rules) -> Option<Report> {
             );
         }
     }
+    if !overview.clashes.is_empty() {
+        let message = format!(
+            "local users or groups clash with the cluster's accounts on {}",
+            overview.clashes.join(", ")
+        );
+        report.find(Kind::Configuration, "accounts", Severity::Warning, message);
+    }
     for (host, instance) in overview
         .hosts
         .iter()

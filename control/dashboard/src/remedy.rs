@@ -233,6 +233,9 @@ impl Installation {
             ),
             Kind::MasterFailover => masters("Check that the former host stands by again."),
             Kind::Configuration if subject == "failover" => masters("Correct the file. Show the mistake."),
+            Kind::Configuration if subject == "accounts" => {
+                Remedy::new("Show the clashes and their remedies.", "brickyard user list")
+            }
             Kind::Configuration => Remedy::new("Correct the file. Show the mistake.", "brickyard qstat -g c"),
             Kind::QueueError => Remedy::new(
                 "Clear the error. Until then, the command qstat -f -explain E shows its cause.",

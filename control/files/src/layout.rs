@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! id        which cluster this is: 32 hex digits, made once
+//! clashes/  an empty file for each host whose own users clash with the cluster's accounts
 //! config/   the files that the administrator edits
 //! status/   one file for each host that has had an agent
 //! master/   the master's lock, and the last valid versions of those files. Its owner is the administrator.
@@ -71,6 +72,12 @@ impl Layout {
     #[must_use]
     pub fn status(&self) -> PathBuf {
         self.root.join("status")
+    }
+
+    /// The directory that names the hosts whose own users clash with the cluster's accounts. It may be missing.
+    #[must_use]
+    pub fn clashes(&self) -> PathBuf {
+        self.root.join("clashes")
     }
 
     /// The directory of the configuration files.

@@ -29,6 +29,22 @@ pub struct Person {
     pub shell: String,
 }
 
+impl Person {
+    /// Refuses a user whom another host knows under another name. An empty name and the bare uid say nothing.
+    ///
+    /// # Errors
+    /// [`Error::Config`], which names both.
+    pub fn confirm(&self, name: &str, host: &str) -> Result<()> {
+        if name.is_empty() || name == self.name || name.parse() == Ok(self.uid) {
+            return Ok(());
+        }
+        Err(Error::Config(format!(
+            "uid {} is {} on {host}, and not {name:?}: a user needs the same name and uid on all hosts",
+            self.uid, self.name
+        )))
+    }
+}
+
 fn person(user: User) -> Result<Person> {
     let group = Group::from_gid(user.gid)
         .map_err(|e| Error::Config(format!("can't look up group {}: {e}", user.gid)))?
@@ -180,5 +196,14 @@ mod tests {
     fn root_is_found_and_nobody_by_a_nonsensical_number() {
         assert_eq!(by_uid(0).unwrap().unwrap().uid, 0);
         assert_eq!(by_uid(4_000_000_001).unwrap(), None);
+    }
+
+    #[test]
+    fn only_another_name_is_refused() {
+        let root = by_uid(0).unwrap().unwrap();
+        assert_eq!(
+            ["root", "", "0", "ann", "Root", "1"].map(|name| root.confirm(name, "h").is_ok()),
+            [true, true, true, false, false, false]
+        );
     }
 }

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use files::Result;
 use files::clock::now_ms;
 use files::layout::Layout;
+use files::{Result, disk};
 use plan::config::settings::{InForce, Settings};
 use plan::planner::{self, Groups, Tenant, World};
 use plan::{JobId, Queue};
@@ -84,6 +84,8 @@ pub struct Overview {
     pub jobs: Vec<Job>,
     /// What is wrong with the configuration files.
     pub mistake: Option<String>,
+    /// The hosts whose own users clash with the cluster's accounts.
+    pub clashes: Vec<String>,
     plan: Plan,
 }
 
@@ -136,6 +138,7 @@ impl Overview {
         let layout = Layout::new(root);
         layout.cluster_id()?;
         let InForce { settings, mistake, .. } = InForce::load(&layout)?;
+        let clashes = disk::optional(disk::names(&layout.clashes()))?.unwrap_or_default();
         let view = View::with(layout, settings)?;
         let statuses = view.statuses()?;
         let (jobs, planned, groups) =
@@ -175,7 +178,15 @@ impl Overview {
             hosts.entry(instance.host).and_modify(|host| host.instances.push(own));
         }
         let (cluster, queues) = summary::count(plan.world());
-        Ok(Overview { cluster, queues, hosts, jobs, mistake: mistake.map(|error| error.to_string()), plan })
+        Ok(Overview {
+            cluster,
+            queues,
+            hosts,
+            jobs,
+            mistake: mistake.map(|error| error.to_string()),
+            clashes,
+            plan,
+        })
     }
 
     /// Why the tasks of a line wait. This can take as long as a planning pass.

@@ -100,6 +100,9 @@ pub struct Grant {
     /// `SLURM_JOB_ID` of a task of an array, from [`NewJob::task_numbers`]. [`Grant::new`] does not know the task.
     #[serde(skip_serializing_if = "is_default")]
     pub task_number: Option<u64>,
+    /// What the master's host calls its owner. Empty from a master of release 0.4.0.
+    #[serde(skip_serializing_if = "is_default")]
+    pub owner: String,
 }
 
 /// What `-binding` has given a run.
@@ -234,6 +237,7 @@ impl Grant {
             reservation: allocation.reservation.clone(),
             cluster_name: settings.cluster_name().to_owned(),
             task_number: None,
+            owner: String::new(),
             machine: machine.map(Box::new),
             hosts: allocation.shares.iter().map(|share| (share.host.clone(), share.slots)).collect(),
             parallel: allocation.parallel.clone(),

@@ -1,7 +1,7 @@
 //! A submission: one sealed file with everything that the job needs, so later edits of the script have no effect.
 //!
-//! It holds one line of JSON ([`Spec`]), and then the script (none for `-b y`). It does not name the submitter, who is the
-//! file's owner. From format 4 on, a line `KEY SIGNATURE` comes first, by which the owner [signs](files::user_key) the rest.
+//! It holds one line of JSON ([`Spec`]), and then the script (none for `-b y`). The submitter is the
+//! file's owner, whatever the content says. From format 4 on, a line `KEY SIGNATURE` comes first, by which the owner [signs](files::user_key) the rest.
 //!
 //! 1. A signature holds for one content and one owner (`a_signature_holds_for_one_content_and_one_owner`). The content has
 //!    the job's number, which the master accepts once.
@@ -135,6 +135,9 @@ pub struct Spec {
     /// The bits of the submitter's umask that [`UMASK`] lacks.
     #[serde(default, skip_serializing_if = "is_default")]
     pub extra_umask: u32,
+    /// What the submitter's host calls the submitter. Release 0.4.0 neither writes nor reads it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub submitter: String,
 }
 
 /// The other scheduler whose directives a script has, and what its variables need.

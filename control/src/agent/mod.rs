@@ -297,6 +297,10 @@ impl Agent {
         if let Some(overrides) = &mut assignment.grant.overrides {
             queue::altered::load(&self.layout, key.job, overrides)?;
         }
+        // A user can write any name into a submission, and the master's host can be the one that has the wrong user.
+        for name in [&spec.submitter, &assignment.grant.owner] {
+            person.confirm(name, &self.config.hostname)?;
+        }
         assignment.grant.alter(&mut spec);
         if spec.tasks().index(key.task).is_none() {
             return Err(refuse("it has no such task"));

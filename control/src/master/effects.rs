@@ -49,6 +49,7 @@ impl Master {
         let hardware = self.hosts.status(host).map_or(&unknown, |status| &status.hardware);
         let mut grant = Grant {
             returns: run.returns,
+            owner: job.new.owner.clone(),
             whole_hosts: run.allocation.shares.iter().filter(|_| has_whole_hosts).map(all_slots).collect(),
             task_number: job.new.task_numbers().and_then(|numbers| numbers.of(key.task)),
             ..Grant::new(&self.settings, queue, &job.new, &run.allocation, host, hardware)

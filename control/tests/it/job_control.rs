@@ -223,9 +223,7 @@ fn mail_waits_for_a_mailer_and_its_user_is_told() {
         let said = c.sh(line);
         assert_eq!((said.code, said.err.contains("no mail will come")), (0, is_told), "{line}: {said:?}");
     }
-    let mut crashed = c.master.take().unwrap();
-    crashed.kill().unwrap();
-    crashed.wait().unwrap();
+    c.kill_master();
     c.script("sendmail", "#!/bin/sh\necho $5 >>$(dirname $0)/mail\n");
     c.ok("chmod +x sendmail");
     c.start_master();

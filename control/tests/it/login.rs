@@ -15,6 +15,7 @@ pub const TESTS: &[(&str, fn())] = &[
         "login::a_root_prolog_gets_nothing_that_the_user_can_change",
         a_root_prolog_gets_nothing_that_the_user_can_change,
     ),
+    ("login::a_job_does_not_run_as_another_person", a_job_does_not_run_as_another_person),
     ("login::a_fifo_as_output_closes_no_queue", a_fifo_as_output_closes_no_queue),
     ("login::a_restricted_file_gives_users_no_warning", a_restricted_file_gives_users_no_warning),
 ];
@@ -128,6 +129,32 @@ fn a_job_is_not_blamed_when_its_host_has_no_memory() {
     assert_eq!(outcome(bystander), "0 0");
     c.kill_agent();
     crate::cluster::eventually("the cgroup is empty", || std::fs::remove_dir(&host).ok());
+}
+
+fn a_job_does_not_run_as_another_person() {
+    if !is_root() {
+        return println!("skipped: needs root");
+    }
+    for is_guest_on_agent in [false, true] {
+        let mut c = Cluster::new(1);
+        c.ok("sed s/^nobody:/guest:/ /etc/passwd >passwd");
+        let as_guest = "mount --bind passwd /etc/passwd";
+        c.start_master();
+        c.start_agent_after(if is_guest_on_agent { as_guest } else { "" });
+        c.ok(&format!("qconf -mattr queue prolog 'root@touch {}' all.q", c.file("prolog").display()));
+        // If the agent's host agrees with the submitter's, only the master's name for the uid shows the clash.
+        let submit = "setpriv --reuid 65534 --regid 65534 --clear-groups qsub -cwd -b y touch ran";
+        c.ok(&format!("unshare --mount sh -ec '{as_guest}; {submit}'"));
+        c.wait_state(1, "Eqw");
+        let reason = if is_guest_on_agent {
+            "is guest on node1, and not \"nobody\""
+        } else {
+            "is nobody on node1, and not \"guest\""
+        };
+        let details = c.ok("qstat -j 1");
+        assert!(details.contains(reason), "{details}");
+        assert!(!c.file("ran").exists() && !c.file("prolog").exists());
+    }
 }
 
 fn a_root_prolog_gets_nothing_that_the_user_can_change() {

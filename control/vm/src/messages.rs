@@ -95,6 +95,9 @@ pub struct Assignment {
     pub vm: String,
     /// Its owner.
     pub uid: u32,
+    /// What the master's host calls the owner. Release 0.4.0 neither writes nor reads it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub owner: String,
     /// The inode of its directory.
     pub directory: u64,
     /// Its `vm.toml` as the master has read it.

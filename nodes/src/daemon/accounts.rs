@@ -1,7 +1,9 @@
 //! Gives a machine the cluster's accounts, with its own `useradd` and the like.
 //!
-//! 1. An account belongs to the cluster if its name, uid and home are the cluster's. No other is changed or removed.
+//! 1. An account belongs to the cluster if its name, uid and home are the cluster's. No other is removed or changed, but for its subordinate ids.
 //! 2. No tool reads or changes a home. `files_keep_their_group_when_their_owner_changes_it`
+//! 3. A user without subordinate ids gets those that follow from the uid, and one who has some keeps them.
+//!    `subordinate_ids_follow_from_the_uid_and_existing_ones_stay`
 
 use std::os::unix::fs::symlink;
 use std::path::Path;
@@ -10,36 +12,24 @@ use std::process::Command;
 use anyhow::{Context, Result, bail, ensure};
 
 use crate::records::{self, UNFINISHED};
+use crate::users::local::{self, Table};
 use crate::users::{self, Account};
 use crate::{Site, program};
-
-/// The lines of `/etc/passwd` or `/etc/group`, split into fields.
-struct Table(Vec<Vec<String>>);
-
-impl Table {
-    fn read(path: &Path) -> Result<Table> {
-        Ok(Table(
-            records::text(path)?.lines().map(|line| line.split(':').map(str::to_owned).collect()).collect(),
-        ))
-    }
-
-    /// The fields of an entry, after its name and password.
-    fn entry(&self, name: &str) -> Option<&[String]> {
-        self.0.iter().find(|fields| fields[0] == name)?.get(2..)
-    }
-}
 
 struct Local<'a> {
     sysroot: &'a Path,
     passwd: Table,
     group: Table,
+    /// The subordinate uids and gids. `None` for a file that the host does not have.
+    subordinate: [Option<Table>; 2],
 }
 
 impl Local<'_> {
     fn read(sysroot: &Path) -> Result<Local<'_>> {
-        let (passwd, group) =
-            (Table::read(&sysroot.join("etc/passwd"))?, Table::read(&sysroot.join("etc/group"))?);
-        Ok(Local { sysroot, passwd, group })
+        let [passwd, group, subuid, subgid] = local::FILES.map(|file| sysroot.join(file));
+        let optional = |path: &Path| path.exists().then(|| Table::read(path)).transpose();
+        let subordinate = [optional(&subuid)?, optional(&subgid)?];
+        Ok(Local { sysroot, passwd: Table::read(&passwd)?, group: Table::read(&group)?, subordinate })
     }
 
     fn run_in(&mut self, root: &Path, tool: &str, args: &[&str]) -> Result<()> {
@@ -76,7 +66,25 @@ impl Local<'_> {
         }
     }
 
+    fn add_subordinate_ids(&mut self, account: &Account) -> Result<()> {
+        let Some(ids) = local::subordinate_ids(account.uid) else { return Ok(()) };
+        let range = format!("{}-{}", ids.start, ids.end - 1);
+        let lacks =
+            |table: &Table| table.entry(&account.name).or(table.entry(&account.uid.to_string())).is_none();
+        for (index, option) in ["--add-subuids", "--add-subgids"].into_iter().enumerate() {
+            if self.subordinate[index].as_ref().is_some_and(lacks) {
+                self.change("usermod", &[option, &range, &account.name])?;
+            }
+        }
+        Ok(())
+    }
+
     fn apply(&mut self, account: &Account, home: &Path) -> Result<()> {
+        self.apply_user(account, home)?;
+        if account.removed { Ok(()) } else { self.add_subordinate_ids(account) }
+    }
+
+    fn apply_user(&mut self, account: &Account, home: &Path) -> Result<()> {
         let (name, home) = (&*account.name, home.to_string_lossy());
         let (uid, gid) = (account.uid.to_string(), account.gid.to_string());
         let wanted = [&*uid, &gid, account.full_name.as_deref().unwrap_or_default(), &home, &account.shell];
@@ -95,7 +103,9 @@ impl Local<'_> {
             None => {
                 self.add_group(&account.group, &gid)?;
                 // The password `*` matches nothing, and unlike `!` it lets sshd accept keys.
+                // `--system` keeps the tool from choosing subordinate ids.
                 let new = [
+                    "--system",
                     "--uid",
                     &uid,
                     "--home-dir",
@@ -180,5 +190,28 @@ mod tests {
         let note = sync(&site, root.path()).unwrap().unwrap();
         assert!(note.contains("from nis") && note.ends_with("by-ann"), "{note}");
         assert_eq!(Local::read(root.path()).unwrap().passwd.entry("by-ann"), None);
+    }
+
+    #[test]
+    fn subordinate_ids_follow_from_the_uid_and_existing_ones_stay() {
+        if !rustix::process::geteuid().is_root() {
+            return;
+        }
+        let ((_dir, site), root) = (site(), sysroot());
+        let files = ["etc/subuid", "etc/subgid"].map(|file| root.path().join(file));
+        files.iter().for_each(|file| std::fs::write(file, "by-old:100000:65536\n").unwrap());
+        let mut accounts =
+            [("by-old", 52000), ("by-zoe", 2000), ("by-large", 58_000)].map(|(name, uid)| account(name, uid));
+        let after_sync = |accounts: &[Account]| {
+            accounts.iter().for_each(|account| store(&site, account));
+            sync(&site, root.path()).unwrap();
+            let [uids, gids] = files.clone().map(|file| std::fs::read_to_string(file).unwrap());
+            assert_eq!(uids, gids);
+            uids
+        };
+        assert_eq!(after_sync(&accounts), "by-old:100000:65536\nby-zoe:665714688:65536\n");
+        files.iter().for_each(|file| std::fs::write(file, "by-zoe:665714688:65536\n").unwrap());
+        accounts[1].removed = true;
+        assert_eq!(after_sync(&accounts), "by-old:3942514688:65536\n");
     }
 }

@@ -20,7 +20,8 @@ use crate::exec::Exchange;
 use crate::inventory::{Inventory, Node};
 use crate::presence::Boot;
 use crate::records::{self, Version};
-use crate::{Site, hold, hosts_file};
+use crate::users::local::{self, Hosts};
+use crate::{Site, hold, hosts_file, users};
 
 /// Where the installer notes the name of the image.
 pub(crate) const IMAGE_FILE: &str = "etc/brickyard/image";
@@ -56,6 +57,8 @@ pub struct Daemon {
     lock: Option<File>,
     /// When the directories of nodes and users had last changed at the last successful sync.
     synced: Option<[SystemTime; 2]>,
+    /// When the files of the host's users had last changed at the last sync.
+    local_times: [Option<SystemTime>; 4],
     /// The rollbacks at the last announcement.
     rollbacks: Option<Rollbacks>,
 }
@@ -84,8 +87,17 @@ impl Daemon {
         let earlier = records::load::<Boot>(&site.boot(&machine.host))?.filter(|earlier| earlier.id == id);
         let boot =
             Boot { version: Version, id, image, protocol: Some(files::version::PROGRAM), ..Boot::default() };
-        let mut daemon =
-            Daemon { site, machine, stop, watch, boot, lock: None, synced: None, rollbacks: None };
+        let mut daemon = Daemon {
+            site,
+            machine,
+            stop,
+            watch,
+            boot,
+            lock: None,
+            synced: None,
+            local_times: [None; 4],
+            rollbacks: None,
+        };
         daemon.sync();
         // A restart of the daemon repeats only a script that has failed.
         if earlier.is_none_or(|earlier| earlier.post_boot_error.is_some()) {
@@ -136,12 +148,26 @@ impl Daemon {
         Ok([modified(&self.site.nodes())?, modified(&self.site.users())?])
     }
 
+    fn local_times(&self) -> [Option<SystemTime>; 4] {
+        local::FILES.map(|file| modified(&self.machine.sysroot.join(file)).ok())
+    }
+
+    /// Notes the host's own users for `user add`, and marks the host for the health check if they clash with an account.
+    fn report_users(&mut self) -> Result<()> {
+        let accounts = users::list(&self.site)?;
+        let mut own = Hosts::only(&self.machine.host, &self.machine.sysroot, &accounts)?;
+        let has_clash = own.admit(&accounts).is_err();
+        self.boot.local_ids = own.0.pop().map(|(_, ids)| ids);
+        self.site.mark_clash(&self.machine.host, has_clash)
+    }
+
     /// Updates `/etc/hosts` and the accounts. A failure is kept for `node list`, and the next scan tries again.
     fn sync(&mut self) {
+        self.local_times = self.local_times();
         let outcome = self.times().and_then(|times| {
-            self.update_hosts()
-                .and(accounts::sync(&self.site, &self.machine.sysroot))
-                .map(|note| (times, note))
+            let note = self.update_hosts().and(accounts::sync(&self.site, &self.machine.sysroot));
+            let reported = self.report_users();
+            note.and_then(|note| reported.map(|()| (times, note)))
         });
         let (synced, error) = match outcome {
             // A save in place does not change the times of the directories.
@@ -167,7 +193,8 @@ impl Daemon {
             }
         }
         let is_reported = [Dir::Nodes, Dir::Users].iter().any(|dir| changes.names.contains_key(dir));
-        if is_reported || (changes.scan && self.synced != Some(self.times()?)) {
+        let has_new_users = self.local_times != self.local_times();
+        if is_reported || has_new_users || (changes.scan && self.synced != Some(self.times()?)) {
             let before = self.boot.clone();
             self.sync();
             if self.boot != before {
@@ -188,6 +215,37 @@ impl Daemon {
             changes = self.watch.wait(Duration::from_secs(1), &[]);
             changes.scan |= error.is_some();
             last_error = error;
+        }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use files::layout::Layout;
+
+    use super::*;
+    use crate::users::tests::{account, store};
+
+    #[test]
+    fn a_clash_that_arises_later_is_reported_until_it_is_mended() {
+        let ((_dir, site), root) = (crate::site::tests::site(), tempfile::tempdir().unwrap());
+        std::fs::create_dir(root.path().join("etc")).unwrap();
+        let ann = [account("by-ann", 52001)];
+        store(&site, &ann[0]);
+        let passwd = root.path().join("etc/passwd");
+        let own = "by-ann:x:52001:100::/home/by-ann:/bin/sh\n";
+        std::fs::write(&passwd, own).unwrap();
+        let machine =
+            Machine { host: "n1".into(), sysroot: root.path().to_owned(), systemctl: "false".into() };
+        let mut daemon = Daemon::start(site.clone(), machine, Stop::new()).unwrap();
+        for (more, clashes) in [("bob:x:52001:100::/:/bin/sh\n", 1), ("", 0)] {
+            std::fs::write(&passwd, format!("{own}{more}")).unwrap();
+            let time = SystemTime::UNIX_EPOCH + Duration::from_secs(clashes as u64);
+            File::open(&passwd).unwrap().set_modified(time).unwrap();
+            daemon.handle(&Changes::default()).unwrap();
+            assert_eq!(Hosts::reported(&site).unwrap().clashes(&ann).len(), clashes);
+            assert_eq!(records::names(&Layout::new(site.root()).clashes()).unwrap().len(), clashes);
         }
     }
 }

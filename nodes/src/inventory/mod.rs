@@ -227,6 +227,7 @@ impl<'a> Change<'a> {
                 site.report(name),
                 site.disks(name),
                 site.boot(name),
+                site.clash_mark(name),
                 site.hold(name),
                 site.host_key(name),
                 site.node(name),

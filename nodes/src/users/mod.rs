@@ -4,6 +4,7 @@
 
 pub(crate) mod directory;
 mod home;
+pub mod local;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use home::Owners;
 pub use home::read_keys;
+use local::Hosts;
 
 use crate::Site;
 use crate::records::{self, Version};
@@ -131,7 +133,7 @@ pub fn list(site: &Site) -> Result<Vec<Account>> {
         .collect()
 }
 
-/// The first number above those in use that is not known otherwise, to this machine or as the owner of a home.
+/// The first number above those in use that is not known otherwise, to a host or as the owner of a home.
 fn next_number(used: impl Iterator<Item = u32>, is_known: impl Fn(u32) -> nix::Result<bool>) -> Result<u32> {
     let first =
         used.filter(|number| NUMBERS.contains(number)).map(|number| number + 1).fold(FIRST_NUMBER, u32::max);
@@ -144,7 +146,13 @@ fn next_number(used: impl Iterator<Item = u32>, is_known: impl Fn(u32) -> nix::R
 }
 
 /// `known` is the user of that name on this machine.
-fn choose_uid(request: &Request, all: &[Account], owners: &Owners, known: Option<&User>) -> Result<u32> {
+fn choose_uid(
+    request: &Request,
+    all: &[Account],
+    owners: &Owners,
+    hosts: &Hosts,
+    known: Option<&User>,
+) -> Result<u32> {
     let name = &request.name;
     let existing =
         all.iter().find(|old| old.name == *name).map(|old| old.uid).or(known.map(|user| user.uid.as_raw()));
@@ -154,7 +162,9 @@ fn choose_uid(request: &Request, all: &[Account], owners: &Owners, known: Option
         }
         (Some(uid), _) | (None, Some(uid)) => uid,
         (None, None) => next_number(all.iter().map(|old| old.uid), |uid| {
-            Ok(owners.uids.contains(&uid) || User::from_uid(Uid::from_raw(uid))?.is_some())
+            Ok(owners.uids.contains(&uid)
+                || hosts.has_uid(uid)
+                || User::from_uid(Uid::from_raw(uid))?.is_some())
         })?,
     };
     ensure!(
@@ -169,7 +179,7 @@ fn choose_uid(request: &Request, all: &[Account], owners: &Owners, known: Option
     }
 }
 
-fn choose_gid(group: &AccountName, all: &[Account], owners: &Owners) -> Result<u32> {
+fn choose_gid(group: &AccountName, all: &[Account], owners: &Owners, hosts: &Hosts) -> Result<u32> {
     let used: BTreeMap<_, _> = all.iter().flat_map(Account::groups).collect();
     if let Some(gid) = used.get(group) {
         return Ok(*gid);
@@ -182,18 +192,26 @@ fn choose_gid(group: &AccountName, all: &[Account], owners: &Owners) -> Result<u
         Some(gid) if gid >= NUMBERS.start => Ok(gid),
         Some(_) => bail!("{group} is a system group, whose number can differ from node to node"),
         None => next_number(used.into_values(), |gid| {
-            Ok(owners.gids.contains(&gid) || Group::from_gid(Gid::from_raw(gid))?.is_some())
+            Ok(owners.gids.contains(&gid)
+                || hosts.has_gid(gid)
+                || Group::from_gid(Gid::from_raw(gid))?.is_some())
         }),
     }
 }
 
-fn describe(request: &Request, all: &[Account], owners: &Owners, directory: Option<&str>) -> Result<Account> {
+fn describe(
+    request: &Request,
+    all: &[Account],
+    owners: &Owners,
+    hosts: &Hosts,
+    directory: Option<&str>,
+) -> Result<Account> {
     let (name, old) = (request.name.clone(), all.iter().find(|old| old.name == request.name));
     let known = User::from_name(&name).with_context(|| format!("cannot look up {name}"))?;
     let group =
         request.group.clone().or(old.map(|old| old.group.clone())).map_or_else(|| USERS.0.parse(), Ok)?;
     let gid = match (directory, &known) {
-        (None, _) => choose_gid(&group, all, owners)?,
+        (None, _) => choose_gid(&group, all, owners, hosts)?,
         (Some(source), None) => {
             bail!("this host gets its users from {source}, which has no {name}: add the user there first")
         }
@@ -210,7 +228,7 @@ fn describe(request: &Request, all: &[Account], owners: &Owners, directory: Opti
     former_groups.retain(|former, _| directory.is_some() || *former != group);
     Ok(Account {
         version: Version,
-        uid: choose_uid(request, all, owners, known.as_ref())?,
+        uid: choose_uid(request, all, owners, hosts, known.as_ref())?,
         name,
         group,
         gid,
@@ -229,13 +247,18 @@ fn describe(request: &Request, all: &[Account], owners: &Owners, directory: Opti
 /// Adds an account with its home, its keys and its access list, or completes and changes one that exists.
 ///
 /// # Errors
-/// The name or the uid is another account's, the home is another user's, or a file cannot be written.
+/// The name or the uid is somebody else's in the cluster or on a host, the home is another user's, or a file cannot be written.
 pub fn add(site: &Site, request: &Request) -> Result<Account> {
     let _lock = site.lock_for_change()?;
     let all = list(site)?;
     home::prepare_parent(&site.homes())?;
     let owners = Owners::of_others(&site.homes(), &request.name)?;
-    let account = describe(request, &all, &owners, directory::service(Path::new("/"))?)?;
+    let hosts = Hosts::reported(site)?;
+    let account = describe(request, &all, &owners, &hosts, directory::service(Path::new("/"))?)?;
+    // A clash that has arisen since does not keep the administrator from changing a user's keys or quota.
+    if !all.iter().any(|old| old.name == account.name && old.gid == account.gid && !old.removed) {
+        hosts.admit(std::slice::from_ref(&account))?;
+    }
     home::check_owner(&account.home(site), &account)?;
     if let Some(old) = all.iter().find(|old| old.name == account.name && old.group != account.group) {
         membership::set_access(site.root(), &old.name, &old.group, false)?;
@@ -278,7 +301,7 @@ pub(crate) mod tests {
 
     /// As on a filesystem without homes.
     fn describe(request: &Request, all: &[Account], directory: Option<&str>) -> Result<Account> {
-        super::describe(request, all, &Owners::default(), directory)
+        super::describe(request, all, &Owners::default(), &Hosts::default(), directory)
     }
 
     fn request(name: &str) -> Request {
@@ -326,7 +349,7 @@ pub(crate) mod tests {
         let asked = Request { group: Some("by-new".parse().unwrap()), ..request("by-first") };
         let free = describe(&asked, &[], None).unwrap();
         let owners = Owners { uids: [free.uid].into(), gids: [free.gid].into() };
-        let next = super::describe(&asked, &[], &owners, None).unwrap();
+        let next = super::describe(&asked, &[], &owners, &Hosts::default(), None).unwrap();
         assert!(next.uid > free.uid && next.gid > free.gid, "{next:?}");
     }
 
@@ -334,5 +357,32 @@ pub(crate) mod tests {
     fn a_directory_service_keeps_its_users() {
         let error = describe(&request("by-first"), &[], Some("sss")).unwrap_err();
         assert!(error.to_string().contains("add the user there first"));
+    }
+
+    #[test]
+    fn a_new_account_gets_numbers_that_no_host_has() {
+        if !rustix::process::geteuid().is_root() {
+            return;
+        }
+        let (_dir, site) = crate::site::tests::site();
+        let asked = Request { group: Some("by-new".parse().unwrap()), ..request("by-first") };
+        let free = describe(&asked, &[], None).unwrap();
+        let passwd = format!("guest:x:{}:100\nby-local:x:52001:100", free.uid);
+        let hosts =
+            local::tests::hosts(&[], &[[&passwd, &format!("guests:x:{}:", free.gid), "guest:100000:65536"]]);
+        let boot = crate::presence::Boot { local_ids: Some(hosts.0[0].1.clone()), ..Default::default() };
+        records::store(&site.boot("n7"), &boot).unwrap();
+        for refused in [
+            Request { uid: Some(free.uid), ..request("by-first") },
+            Request { uid: Some(100_500), ..request("by-first") },
+            request("by-local"),
+        ] {
+            let error = add(&site, &refused).unwrap_err().to_string();
+            assert!(error.starts_with("on n7, "), "{error}");
+        }
+        assert!(list(&site).unwrap().is_empty());
+        let added = add(&site, &asked).unwrap();
+        assert!(added.uid > free.uid && added.gid > free.gid, "{added:?}");
+        add(&site, &Request { uid: Some(52001), ..request("by-local") }).unwrap();
     }
 }

@@ -32,6 +32,7 @@ impl Master {
                 let assignment = Assignment {
                     vm: name.clone(),
                     uid: vm.uid,
+                    owner: vm.owner.clone(),
                     directory: vm.directory,
                     spec: vm.spec.clone(),
                     cards: vm.cards.clone(),

@@ -153,6 +153,7 @@ impl<'a> Supervisor<'a> {
         let (uid, local) = (assignment.uid, context.local);
         let owner = users::by_uid(uid)?
             .ok_or_else(|| Error::Refused(format!("uid {uid} is not a known user there")))?;
+        owner.confirm(&assignment.owner, &context.config.host)?;
         let mut for_runner = assignment.clone();
         let user = if uid == 0 { assignment.hypervisor.account() } else { &owner.name };
         let (accelerator, emulation_reason) = accelerator::choose(assignment.hypervisor.accelerator, user)?;
