@@ -7,9 +7,6 @@ use wire::net::typed::CallError;
 use wire::status::{FsError, Status};
 
 /// An error of the client. It is cheap to clone, because every handle of a file gets its write-behind errors.
-///
-/// Programs may match every variant, so the enum gains none. A new cause is a new [`FsError`] or [`Status`], or the text of
-/// a variant that has one.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
     /// A filesystem error.

@@ -15,8 +15,6 @@
 //!
 //! The namespace decides about metadata, and the bricks decide about replicas. The kernel checks permissions
 //! (`default_permissions`), and the mount repeats the checks that another host's change could have made stale.
-//!
-//! A released struct or enum gains a public field or a variant only if it is `#[non_exhaustive]` (`tests/it/api_0_3_0.rs`).
 
 mod client;
 mod config;

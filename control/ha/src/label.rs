@@ -18,7 +18,7 @@ pub fn set_vm(name: &str) {
 }
 
 /// Makes the mounts refuse the changes of this shepherd's descendants from a time since boot on
-/// (`fs-client/src/mount/guards.rs`). The label's mtime holds its milliseconds as negative seconds, which no clock gives.
+/// (`fs-client/src/mount/workload.rs`). The label's mtime holds its milliseconds as negative seconds, which no clock gives.
 pub fn set_deadline(deadline: Duration) -> std::io::Result<()> {
     // This fails if the standard input is no label.
     rustix::fs::fcntl_get_seals(std::io::stdin())?;

@@ -9,19 +9,16 @@
 //!
 //! A guard set by a user other than root covers only that user's requests, so that no user can fence another user's
 //! processes through a shared session or cgroup.
-//!
-//! A job's shepherd can also guard its descendants with a deadline, by the mtime of its [label](super::workload). That needs
-//! no request, and so holds on every mount of the host.
 
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use rustix::event::{PollFd, PollFlags, Timespec};
-use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags};
+use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags};
 use serde::{Deserialize, Serialize};
@@ -29,9 +26,9 @@ use wire::id::Ino;
 
 use super::convert::errno;
 use super::kernel::Request;
-use super::process::{self, Process};
+use super::process::Process;
 use crate::client::Client;
-use crate::client::guards::{Deadline, Guard};
+use crate::client::guards::Guard;
 use crate::config::Sharing;
 use crate::locked;
 use crate::saved::{Attachments, HandoverError, Slot, entry};
@@ -125,36 +122,13 @@ impl ProcessTree {
     }
 }
 
-/// The deadline of a process, if it is a shepherd that has one. This follows the rules of [`super::workload`].
-fn deadline_of(pid: u32) -> Option<Duration> {
-    let status = process::read(pid, "status")?;
-    let word = |key: &str| status.lines().find_map(|line| line.strip_prefix(key))?.split_whitespace().next();
-    let is_trusted = [0, rustix::process::geteuid().as_raw()].contains(&word("Uid:")?.parse().ok()?);
-    word("Name:").filter(|name| is_trusted && (name.starts_with("brickyard") || *name == "exe"))?;
-    let input = format!("/proc/{pid}/fd/0");
-    std::fs::read_link(&input).ok()?.to_str()?.strip_prefix("/memfd:brickyard job ")?;
-    let label = rustix::fs::statx(CWD, input, AtFlags::STATX_DONT_SYNC, StatxFlags::MTIME).ok()?;
-    (label.stx_mtime.tv_sec < 0).then(|| Duration::from_millis(label.stx_mtime.tv_sec.unsigned_abs()))
-}
-
-/// The guard of a thread's nearest ancestor that has a deadline.
-fn find_deadline(thread: u32) -> Option<Arc<Guard>> {
-    Process::of(thread)?.lineage().skip(1).find_map(|Process { pid, .. }| {
-        Some(Guard::until(Deadline { process: pid, read: deadline_of, known: deadline_of(pid)?.into() }))
-    })
-}
-
 /// All process trees of a mount.
 #[derive(Debug, Default)]
 pub(super) struct ProcessTrees {
-    /// Whether a guard was ever set.
+    /// Whether a guard was ever set. Until then a request pays one atomic load.
     in_use: AtomicBool,
     state: Mutex<State>,
-    deadlines: Mutex<Deadlines>,
 }
-
-/// The results of [`find_deadline`] for recently seen threads.
-type Deadlines = HashMap<u32, (Instant, Option<Arc<Guard>>)>;
 
 #[derive(Debug, Default)]
 struct State {
@@ -195,20 +169,6 @@ impl ProcessTrees {
         found.filter(|tree| tree.uid == 0 || tree.uid == uid).cloned().collect()
     }
 
-    fn deadline(&self, thread: u32) -> Option<Arc<Guard>> {
-        let cached = locked(&self.deadlines).get(&thread).cloned();
-        if let Some((_, found)) = cached.filter(|(since, _)| since.elapsed() < PID_UNUSED_FOR) {
-            return found;
-        }
-        let found = find_deadline(thread);
-        let mut cache = locked(&self.deadlines);
-        if cache.len() >= MOST_CACHED {
-            cache.clear();
-        }
-        cache.insert(thread, (Instant::now(), found.clone()));
-        found
-    }
-
     /// Forgets a process tree when its last process has ended.
     async fn forget_when_empty(self: Arc<Self>, tree: Weak<ProcessTree>) {
         loop {
@@ -235,7 +195,7 @@ impl ProcessTrees {
         &self,
         attachments: &mut Attachments,
     ) -> Result<(SavedTrees, Vec<Arc<Guard>>), HandoverError> {
-        let ProcessTrees { in_use, state, deadlines: _ } = self;
+        let ProcessTrees { in_use, state } = self;
         let State { trees, cache: _ } = &*locked(state);
         let (mut saved, mut guards) = (Vec::new(), Vec::new());
         for ProcessTree { guard, head, head_pidfd, uid, reach } in trees.iter().map(Arc::as_ref) {
@@ -269,15 +229,12 @@ pub(super) fn is_guard_attribute(attribute: &[u8]) -> bool {
 }
 
 impl ProcessTrees {
-    /// Whether a request can have a guard. Any can, because a shepherd announces no deadline.
-    pub(super) fn are_in_use(&self) -> bool {
-        true
-    }
-
     /// The guards of the process behind a request, oldest first.
     pub(super) fn guards_of(&self, request: &Request<'_>) -> Vec<Arc<Guard>> {
-        let trees = self.of(request.pid, request.uid);
-        trees.iter().map(|tree| tree.guard.clone()).chain(self.deadline(request.pid)).collect()
+        if !self.in_use.load(Ordering::Acquire) {
+            return Vec::new();
+        }
+        self.of(request.pid, request.uid).iter().map(|tree| tree.guard.clone()).collect()
     }
 
     /// Puts the process behind a request under its lock on a file.

@@ -4,6 +4,9 @@
 //! in a label: their standard input is an empty memory file called `brickyard job NUMBER TASK` or `brickyard vm NAME`. A
 //! session of ssh has the workload of the job's cgroup that its `sshd` has joined.
 //!
+//! A shepherd can also give its descendants a [`Deadline`] for their changes. The label's mtime then holds the deadline's
+//! milliseconds as negative seconds. That needs no request, and so holds on every mount of the host.
+//!
 //! 1. Only the processes and labels of root and of the mount's user count
 //!    (`only_a_trusted_ancestor_names_a_workload`).
 //! 2. No read can wait for this mount. `status` takes no lock of a process. A descriptor is read only from a process of
@@ -17,6 +20,7 @@ use rustix::fs::{AtFlags, CWD, StatxFlags};
 use wire::meta::load::Workload;
 
 use super::process;
+use crate::client::guards::Deadline;
 
 /// Ends a walk that reused process numbers have turned into a loop.
 const ANCESTORS_MAX: usize = 256;
@@ -25,13 +29,23 @@ const CGROUP_WITHIN: Duration = Duration::from_millis(200);
 /// How many requests can wait for a cgroup.
 const CGROUP_READS_MAX: usize = 16;
 
+/// What a thread has from its ancestor.
+#[derive(Debug, Default)]
+pub(super) struct Membership {
+    pub(super) workload: Workload,
+    pub(super) deadline: Option<Deadline>,
+}
+
 /// The workload of a thread. `None` if it has none, or has ended.
 ///
 /// This reads one file of `/proc` for each ancestor, so the caller caches the result.
-pub(super) fn of(thread: u32) -> Option<Workload> {
-    let own_uid = rustix::process::geteuid().as_raw();
+pub(super) fn of(thread: u32) -> Option<Membership> {
     let ancestors = std::iter::successors(Status::of(thread), |child| Status::of(child.parent)).skip(1);
-    ancestors.take(ANCESTORS_MAX).find_map(|ancestor| ancestor.workload(own_uid))
+    ancestors.take(ANCESTORS_MAX).find_map(|ancestor| ancestor.membership())
+}
+
+fn current_deadline(shepherd: u32) -> Option<Duration> {
+    Some(Status::of(shepherd)?.membership()?.deadline?.known())
 }
 
 /// The lines of `/proc/PID/status` that the rule needs.
@@ -56,8 +70,8 @@ impl Status {
         })
     }
 
-    fn workload(&self, own_uid: u32) -> Option<Workload> {
-        let is_trusted = |uid: u32| uid == 0 || uid == own_uid;
+    fn membership(&self) -> Option<Membership> {
+        let is_trusted = |uid: u32| uid == 0 || uid == rustix::process::geteuid().as_raw();
         if !is_trusted(self.uid) {
             None
         } else if self.name.starts_with("brickyard") || self.name == "exe" {
@@ -65,10 +79,13 @@ impl Status {
             let input = format!("/proc/{}/fd/0", self.pid);
             let workload = of_label(std::fs::read_link(&input).ok()?.to_str()?)?;
             // A user can pass a file to a process of root, as with `sudo`.
-            let file = rustix::fs::statx(CWD, input, AtFlags::STATX_DONT_SYNC, StatxFlags::UID).ok()?;
-            is_trusted(file.stx_uid).then_some(workload)
+            let wanted = StatxFlags::UID | StatxFlags::MTIME;
+            let file = rustix::fs::statx(CWD, input, AtFlags::STATX_DONT_SYNC, wanted).ok()?;
+            let deadline = u64::try_from(-file.stx_mtime.tv_sec).ok().map(Duration::from_millis);
+            let deadline = deadline.map(|known| Deadline::new(self.pid, current_deadline, known));
+            is_trusted(file.stx_uid).then_some(Membership { workload, deadline })
         } else if self.name.starts_with("sshd") {
-            of_cgroups(&read_cgroups(self.pid)?)
+            Some(Membership { workload: of_cgroups(&read_cgroups(self.pid)?)?, deadline: None })
         } else {
             None
         }
@@ -137,14 +154,15 @@ mod tests {
         let mut child = Command::new("sleep").arg("60").stdin(label).spawn().unwrap();
         let me = rustix::process::geteuid().as_raw();
         let seen_as =
-            |uid, name: &str| Status { pid: child.id(), parent: 1, uid, name: name.to_owned() }.workload(me);
+            |uid, name: &str| Status { pid: child.id(), parent: 1, uid, name: name.to_owned() }.membership().map(|found| found.workload);
         let found =
             [seen_as(0, "brickyard"), seen_as(me, "exe"), seen_as(me + 1, "brickyard"), seen_as(0, "sh")];
-        let own = of(child.id());
+        let workload_of = |pid| of(pid).map(|found| found.workload);
+        let own = workload_of(child.id());
         child.kill().unwrap();
         child.wait().unwrap();
         assert_eq!(found, [JOB, JOB, None, None]);
-        assert_eq!(own, of(std::process::id()), "a process's own label does not count");
+        assert_eq!(own, workload_of(std::process::id()), "a process's own label does not count");
     }
 
     #[test]

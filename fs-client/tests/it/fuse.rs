@@ -279,6 +279,30 @@ async fn a_full_disk_reaches_the_program() {
     m.end().await;
 }
 
+/// `close` of a new file does not wait, so the loss of its data reaches `sync DIR` and the flush of the mount.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_loss_after_close_reaches_the_directory_and_the_mount() {
+    let cluster = Cluster::start().await;
+    let client = ClientConfig { sharing: wire::meta::Sharing::Sole, ..cluster.config() };
+    let Some(m) = mounted_with(cluster, client, config()).await else { return };
+    m.cluster.world.fault(|_, request| {
+        matches!(request, BrickRequest::Write { .. }).then_some(Fault::Refuse(Status::Corrupt))
+    });
+    m.run(|top| {
+        let [own, other] = ["own", "other"].map(|name| top.join(name));
+        let sync = |dir: &Path| rustix::fs::fsync(fs::File::open(dir).unwrap());
+        let flush = || rustix::fs::getxattr(top, "system.brickyard.sync", &mut [0; 8][..]).map(drop);
+        fs::create_dir(&own).unwrap();
+        fs::create_dir(&other).unwrap();
+        fs::write(own.join("f"), pattern(1, 100_000)).unwrap();
+        assert_eq!([sync(&other), sync(&own), sync(&own)], [Ok(()), Err(Errno::IO), Ok(())]);
+        assert_eq!([flush(), flush()], [Err(Errno::IO), Ok(())]);
+    })
+    .await;
+    m.cluster.world.heal();
+    m.end().await;
+}
+
 /// A second mount at a live one's place is refused; the remains of a dead one are replaced.
 #[tokio::test(flavor = "multi_thread")]
 async fn dead_mounts_are_replaced_and_live_ones_kept() {

@@ -51,14 +51,22 @@ pub(crate) struct HeldLock {
 /// A time since boot that a process keeps postponing.
 #[derive(Debug)]
 pub(crate) struct Deadline {
-    pub(crate) process: u32,
+    process: u32,
     /// Reads the deadline of a process.
-    pub(crate) read: fn(u32) -> Option<Duration>,
+    read: fn(u32) -> Option<Duration>,
     /// The last result of `read`.
-    pub(crate) known: Mutex<Duration>,
+    known: Mutex<Duration>,
 }
 
 impl Deadline {
+    pub(crate) fn new(process: u32, read: fn(u32) -> Option<Duration>, known: Duration) -> Deadline {
+        Deadline { process, read, known: Mutex::new(known) }
+    }
+
+    pub(crate) fn known(&self) -> Duration {
+        *locked(&self.known)
+    }
+
     fn has_passed(&self) -> bool {
         let now = boot_time();
         let mut known = locked(&self.known);

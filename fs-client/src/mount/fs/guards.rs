@@ -36,13 +36,10 @@ fn is_change(operation: &Operation<'_>) -> (bool, Option<u64>) {
 impl Adapter {
     /// The guards that a request depends on: those of its process, and those of the process that opened its file.
     pub(super) fn guards_of(&self, request: &Request<'_>) -> Vec<Arc<Guard>> {
-        if !self.process_trees.are_in_use() {
-            return Vec::new();
-        }
         let (true, handle) = is_change(&request.operation) else { return Vec::new() };
         let mut guards =
             handle.and_then(|handle| self.files.get(handle)).map_or_else(Vec::new, |f| f.guards().to_vec());
-        for of_process in self.process_trees.guards_of(request) {
+        for of_process in self.process_trees.guards_of(request).into_iter().chain(self.load.guard_of(request)) {
             if !guards.iter().any(|guard| Arc::ptr_eq(guard, &of_process)) {
                 guards.push(of_process);
             }

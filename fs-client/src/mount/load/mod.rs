@@ -28,8 +28,9 @@ pub(super) use self::totals::Task;
 use self::totals::Totals;
 use super::kernel::{Operation, Request};
 use super::tally::{Counted, Kind, Meter, Tally};
-use super::workload;
+use super::workload::{self, Membership};
 use crate::client::Client;
+use crate::client::guards::Guard;
 use crate::error::Error;
 use crate::locked;
 use crate::timing::PID_UNUSED_FOR;
@@ -51,6 +52,8 @@ struct ThreadKey {
 struct Thread {
     tally: Arc<Tally>,
     classified: Instant,
+    /// The guard with the deadline of the thread's job.
+    guard: Option<Arc<Guard>>,
     queries: kinds::Queries,
 }
 
@@ -137,6 +140,12 @@ impl Load {
         self.with_thread(key, Instant::now(), workload::of, |thread| thread.tally.clone())
     }
 
+    /// The guard with the deadline of a request's job.
+    pub(super) fn guard_of(&self, request: &Request<'_>) -> Option<Arc<Guard>> {
+        let key = ThreadKey { number: request.pid, uid: request.uid };
+        self.with_thread(key, Instant::now(), workload::of, |thread| thread.guard.clone())
+    }
+
     /// Whether another user or job than that of `own` has a file open. It visits every handle.
     pub(super) fn is_open_for_others(&self, ino: Ino, own: &Tally) -> bool {
         let is_other = |tally: &Tally| tally.consumer.uid != own.consumer.uid || tally.job() != own.job();
@@ -148,7 +157,7 @@ impl Load {
         &self,
         key: ThreadKey,
         now: Instant,
-        classify: impl FnOnce(u32) -> Option<Workload>,
+        classify: impl FnOnce(u32) -> Option<Membership>,
         work: impl FnOnce(&mut Thread) -> T,
     ) -> T {
         let shard = &self.threads[key.number as usize % SHARDS];
@@ -157,15 +166,16 @@ impl Load {
         {
             return work(thread);
         }
-        let consumer = Consumer { uid: key.uid, workload: classify(key.number).unwrap_or_default() };
+        let Membership { workload, deadline } = classify(key.number).unwrap_or_default();
+        let consumer = Consumer { uid: key.uid, workload };
         let mut threads = locked(shard);
         let known = threads.remove(&key).filter(|thread| thread.tally.consumer == consumer);
         let thread = known.unwrap_or_else(|| {
             let tally = Arc::new(Tally::new(consumer));
             locked(&self.tallies).push(tally.clone());
-            Thread { tally, classified: now, queries: kinds::Queries::default() }
+            Thread { tally, classified: now, guard: None, queries: kinds::Queries::default() }
         });
-        work(threads.entry(key).or_insert(Thread { classified: now, ..thread }))
+        work(threads.entry(key).or_insert(Thread { classified: now, guard: deadline.map(Guard::until), ..thread }))
     }
 
     /// Records the tally of the request that has opened a file.
@@ -242,7 +252,7 @@ mod tests {
 
     /// Counts a flush of a thread that is in `workload` at the time `now`.
     fn flush(load: &Load, key: ThreadKey, now: Instant, workload: Workload) {
-        let tally = load.with_thread(key, now, |_| Some(workload), |thread| thread.tally.clone());
+        let tally = load.with_thread(key, now, |_| Some(Membership { workload, deadline: None }), |thread| thread.tally.clone());
         Meter { tally, kind: Kind::Flush, ino: Ino(5), changed: None, started: Instant::now() }
             .finish(Some(0));
     }

@@ -7,6 +7,8 @@ mod modes;
 mod network;
 mod secrets;
 mod space;
+mod success;
+mod tokens;
 
 use anyhow::{Result, ensure};
 

@@ -37,7 +37,24 @@ fn a_full_system_disk_stops_only_its_own_server_until_space_is_freed() -> Result
 }
 
 #[test]
-fn a_user_whose_quota_is_full_cancels_jobs() -> Result<()> {
+fn a_job_that_fills_the_disk_of_the_only_server_ends_alone() -> Result<()> {
+    let mut hosts = Fresh::bare(1, 0)?;
+    hosts.use_small_system_disk("server1", 1024)?;
+    hosts.install()?;
+    hosts.add_user("ann")?;
+    hosts.add_user("bob")?;
+    let modest = "qsub -b y -j y -o /dev/null 'fallocate -l 9M $TMPDIR/f; until [ -e /tmp/go ]; do sleep 0.1; done'";
+    hosts.sh_as("server1", "bob", modest)?;
+    let greedy = "qsub -sync y -b y -j y -o /dev/null 'fallocate -l 700M $TMPDIR/f; sleep 600'";
+    hosts.run_as("server1", "ann", greedy)?.exited_with(&[137])?;
+
+    hosts.until("server1", "touch ~bob/later && echo created", "created")?;
+    hosts.sh("server1", "touch /tmp/go")?;
+    hosts.until("server1", "qacct -j 1 | awk '/^(failed|exit_status)/ { print $2 }' | xargs", "0 0")
+}
+
+#[test]
+fn a_full_quota_blocks_no_command() -> Result<()> {
     let mut hosts = Fresh::installed(1, 0)?;
     let quotas = [
         (
