@@ -62,11 +62,13 @@ fn main() -> ExitCode {
     let mut args: Vec<OsString> = std::env::args_os().collect();
     let name = args.first().and_then(|path| Path::new(path).file_name()).unwrap_or_default().to_owned();
     name_process(&name);
-    if let Some(tool) = args.first().and_then(commands::called) {
-        return tool(args.split_off(1));
-    }
-    if let Some(tool) = args.get(1).and_then(commands::called) {
-        return tool(args.split_off(2));
+    if let Some((at, tool)) =
+        args.iter().take(2).enumerate().find_map(|(at, arg)| Some((at, commands::called(arg)?)))
+    {
+        if let Err(error) = cli::process::arguments::hide(commands::public::masked) {
+            eprintln!("warning: other users can see this command's variables: {error:#}");
+        }
+        return tool(args.split_off(at + 1));
     }
     if mount::NAMES.iter().any(|known| name == *known) {
         return roles::mount::main(args.split_off(1));

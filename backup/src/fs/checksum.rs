@@ -113,7 +113,10 @@ mod tests {
     #[test]
     fn the_checksum_is_pinned() {
         assert_eq!(sum(&[]), Checksum(0));
-        assert_eq!(sum(&[(0, b"one"), (3 << 20, b"two")]), Checksum(0x6c28_3c36_55cd_4857_98c4_5872_16e7_f6cf));
+        assert_eq!(
+            sum(&[(0, b"one"), (3 << 20, b"two")]),
+            Checksum(0x6c28_3c36_55cd_4857_98c4_5872_16e7_f6cf)
+        );
     }
 
     #[test]

@@ -326,14 +326,15 @@ impl Row {
     }
 }
 
+fn rows(site: &Site, which: Option<&str>) -> Result<Vec<Row>> {
+    // The daemons report a wrong file of an account, so the rows have that as their note.
+    let clashes = Hosts::reported(site)?.clashes(&nodes::users::list(site).unwrap_or_default());
+    select(site, which)?.into_iter().map(|node| Row::of(site, node, &clashes)).collect()
+}
+
 pub fn list(control: &ControlOptions, which: Option<&str>) -> Result<()> {
     let site = site(control)?;
-    // The daemons report a wrong file of an account, so the list has that as their note.
-    let clashes = Hosts::reported(&site)?.clashes(&nodes::users::list(&site).unwrap_or_default());
-    let rows = select(&site, which)?
-        .into_iter()
-        .map(|node| Row::of(&site, node, &clashes))
-        .collect::<Result<Vec<_>>>()?;
+    let rows = rows(&site, which)?;
     control.print(&rows, |rows| {
         let mut table = Table::new(&["node", "mac", "address", "group", "role", "image", "state", "note"]);
         for Row { node, state, assigned_image, note, .. } in rows {
@@ -368,10 +369,7 @@ fn print_row(row: &Row) {
 /// The JSON of a node's name is one object, and that of any other list an array.
 pub fn show(control: &ControlOptions, which: &str) -> Result<()> {
     let site = site(control)?;
-    let rows = select(&site, Some(which))?
-        .into_iter()
-        .map(|node| Row::of(&site, node))
-        .collect::<Result<Vec<_>>>()?;
+    let rows = rows(&site, Some(which))?;
     match &rows[..] {
         [only] if only.node.name.eq_ignore_ascii_case(which) => control.print(only, print_row),
         _ => control.print(&rows, |rows| {

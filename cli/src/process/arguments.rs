@@ -1,4 +1,4 @@
-//! Overwrites the join tokens in this process's command line, which every user of the host can read.
+//! Overwrites join tokens and other secrets in this process's command line, which every user of the host can read.
 //!
 //! 1. A token is hidden in any argument of any command, and also if it is damaged (`only_tokens_are_hidden`).
 
@@ -19,19 +19,24 @@ const FEWEST_DIGITS: usize = 64;
 /// # Errors
 /// There is a token, and `/proc` does not let this process overwrite it.
 pub fn hide_tokens() -> Result<()> {
-    let line: Vec<u8> = std::env::args_os().flat_map(|arg| arg.into_vec().into_iter().chain([0])).collect();
-    if without_tokens(&line) == line {
-        return Ok(());
-    }
-    overwrite().context("cannot remove the token from the command line; give it with --token-file FILE")
+    hide(without_tokens)
+        .context("cannot remove the token from the command line; give it with --token-file FILE")
 }
 
-/// The kernel's line can be longer than the program's, if a loader has started that.
-fn overwrite() -> Result<()> {
+/// Replaces the command line by the result of `mask`, which has the same length. A zero byte follows each argument.
+///
+/// # Errors
+/// The result differs, and `/proc` does not let this process overwrite the line.
+pub fn hide(mask: fn(&[u8]) -> Vec<u8>) -> Result<()> {
+    let own: Vec<u8> = std::env::args_os().flat_map(|arg| arg.into_vec().into_iter().chain([0])).collect();
+    if mask(&own) == own {
+        return Ok(());
+    }
+    // The kernel's line can be longer than the program's, if a loader has started that.
     let line = std::fs::read("/proc/self/cmdline")?;
     let start = procfs::process::Process::myself()?.stat()?.arg_start.context("its address is unknown")?;
     let memory = File::options().write(true).open("/proc/self/mem")?;
-    Ok(memory.write_all_at(&without_tokens(&line), start)?)
+    Ok(memory.write_all_at(&mask(&line), start)?)
 }
 
 fn without_tokens(line: &[u8]) -> Vec<u8> {

@@ -23,6 +23,7 @@ mod job_command;
 mod options;
 mod outcomes;
 mod places;
+pub mod public;
 mod qacct;
 mod qalter;
 mod qconf;

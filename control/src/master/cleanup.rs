@@ -151,6 +151,7 @@ impl Master {
         let has_machines = is_due(&mut self.cleanup.machines_due, MACHINES_EVERY, now);
         if has_streams {
             self.sweep_variables()?;
+            self.separate_quotas();
         }
         let pass = Pass {
             now,

@@ -118,6 +118,7 @@ pub(crate) struct Master {
     owners: owners::Owners,
     cleanup: cleanup::Cleanup,
     outbox: outbox::Outbox,
+    has_separate_quotas: bool,
     since_ms: i64,
     clock: SteadyClock,
     /// Decided in this round, not yet journaled.
@@ -163,6 +164,7 @@ impl Master {
             vms: vms::Vms::read(&layout)?,
             nodes: elastic::Nodes::read(&layout)?,
             outbox: outbox::Outbox::resume(&layout, recovered.seq),
+            has_separate_quotas: false,
             rollbacks: Rollbacks::read(layout.root())?.latest(),
             administrator: layout.administrator()?,
             claims: backlog::Backlog::of_claims(layout.ids()),

@@ -34,12 +34,14 @@ enum Kind {
 }
 
 impl Master {
-    /// Gives the directories their quotas, if the cluster version allows that.
-    pub(super) fn separate_quotas(&self) {
-        if self.cluster_version >= SEPARATE_QUOTAS
-            && let Err(error) = separate(&self.layout)
-        {
-            tracing::warn!(%error, "a user whose quota is full may be unable to delete jobs");
+    /// Gives the directories their quotas, if the cluster version allows that. The cleanup repeats it after a failure.
+    pub(super) fn separate_quotas(&mut self) {
+        if self.cluster_version < SEPARATE_QUOTAS || self.has_separate_quotas {
+            return;
+        }
+        match separate(&self.layout) {
+            Ok(()) => self.has_separate_quotas = true,
+            Err(error) => tracing::warn!(%error, "a user whose quota is full may be unable to delete jobs"),
         }
     }
 }

@@ -5,6 +5,7 @@
 //! 2. A mount that has ended during the run may have lost data, so the run fails (`tests`:
 //!    `a_job_whose_mount_has_crashed_is_no_success`).
 
+use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -24,15 +25,18 @@ pub(super) struct WriteBack<'a> {
     work: &'a Work,
     /// The mount that had the control directory when the run began.
     control: Option<(PathBuf, OwnedFd)>,
+    /// The cluster's further mounts at that time. They stay free to be unmounted, which writes them back.
+    others: Vec<PathBuf>,
 }
 
 impl<'a> WriteBack<'a> {
-    /// Call this before the job starts. It makes no request to a mount.
+    /// Call this before the job starts. On a host with one mount, it makes no request.
     pub fn prepare(work: &'a Work) -> io::Result<WriteBack<'a>> {
         let pin = |path: PathBuf| {
             rustix::fs::open(&path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).map(|mount| (path, mount))
         };
-        Ok(WriteBack { work, control: Mounts::read(work)?.control.map(pin).transpose()? })
+        let mounts = Mounts::read(work)?;
+        Ok(WriteBack { work, others: mounts.others(), control: mounts.control.map(pin).transpose()? })
     }
 
     /// Returns when the run's changes are durable. `waits` says after each timeout whether to go on.
@@ -48,7 +52,8 @@ impl<'a> WriteBack<'a> {
             sync(path, Path::new(&format!("/proc/self/fd/{}", mount.as_raw_fd())))?;
         }
         let mounts = Mounts::read(self.work).map_err(|error| error.to_string())?;
-        mounts.others().iter().try_for_each(|path| sync(path, path))
+        let others: BTreeSet<PathBuf> = mounts.others().into_iter().chain(self.others.clone()).collect();
+        others.iter().try_for_each(|path| sync(path, path))
     }
 
     fn sync(&self, mount: &Path, waits: &mut impl FnMut() -> bool) -> Result<(), String> {
@@ -63,6 +68,7 @@ impl<'a> WriteBack<'a> {
                 Some(Errno::AGAIN | Errno::INTR) if waits() => {}
                 Some(Errno::AGAIN | Errno::INTR) => return Err("the cluster does not answer".into()),
                 Some(Errno::NOTCONN | Errno::CONNABORTED) => return Err("the mount has ended".into()),
+                Some(Errno::NOENT) => return Ok(()),
                 _ => return Err(error.to_string()),
             }
         }

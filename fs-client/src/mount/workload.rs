@@ -153,8 +153,11 @@ mod tests {
         let label = memfd_create("brickyard job 12 3", MemfdFlags::CLOEXEC).unwrap();
         let mut child = Command::new("sleep").arg("60").stdin(label).spawn().unwrap();
         let me = rustix::process::geteuid().as_raw();
-        let seen_as =
-            |uid, name: &str| Status { pid: child.id(), parent: 1, uid, name: name.to_owned() }.membership().map(|found| found.workload);
+        let seen_as = |uid, name: &str| {
+            Status { pid: child.id(), parent: 1, uid, name: name.to_owned() }
+                .membership()
+                .map(|found| found.workload)
+        };
         let found =
             [seen_as(0, "brickyard"), seen_as(me, "exe"), seen_as(me + 1, "brickyard"), seen_as(0, "sh")];
         let workload_of = |pid| of(pid).map(|found| found.workload);

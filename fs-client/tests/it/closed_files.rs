@@ -53,12 +53,12 @@ async fn closed_file_outlasts_an_outage_of_its_bricks() {
         let data = pattern(1, 3 << 20);
         begin_outage(&cluster);
         let ino = write_and_close(&client, &data).await;
-        let error = client.sync_mount().await.unwrap_err();
+        let error = client.sync_mount(0).await.unwrap_err();
         assert!(matches!(error, Error::Deadline { .. }), "{error}");
         tokio::time::sleep(OUTAGE).await;
         cluster.world.heal();
         set_all_bricks(&cluster, ReplicaState::Serving);
-        client.sync_mount().await.unwrap();
+        client.sync_mount(0).await.unwrap();
         assert!(cluster.durable(ino) == data);
         client.shutdown().await.unwrap();
     }
@@ -71,23 +71,25 @@ async fn closed_file_waits_for_space() {
     let data = pattern(1, 100_000);
     refuse_writes(&cluster, Status::Fs(FsError::NoSpace));
     let ino = write_and_close(&client, &data).await;
-    assert_eq!(client.sync_mount().await.unwrap_err().errno(), Errno::NOSPC);
+    assert_eq!(client.sync_mount(0).await.unwrap_err().errno(), Errno::NOSPC);
     tokio::time::sleep(OUTAGE).await;
     cluster.world.heal();
-    client.sync_mount().await.unwrap();
+    client.sync_mount(0).await.unwrap();
     assert!(cluster.durable(ino) == data);
     client.shutdown().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn loss_of_a_closed_file_reaches_one_flush_of_the_mount_and_the_next_handle() {
+async fn loss_of_a_closed_file_reaches_one_flush_of_each_user_and_the_next_handle() {
     let cluster = Cluster::start().await;
     let client = client(&cluster).await;
     refuse_writes(&cluster, Status::Corrupt);
     let ino = write_and_close(&client, &pattern(1, 100_000)).await;
     tokio::time::sleep(OUTAGE).await;
-    assert_eq!(client.sync_mount().await.unwrap_err().errno(), Errno::IO);
-    client.sync_mount().await.unwrap();
+    for uid in [7, 0] {
+        assert_eq!(client.sync_mount(uid).await.unwrap_err().errno(), Errno::IO);
+        client.sync_mount(uid).await.unwrap();
+    }
     let next = client.open(ino, read_write()).await.unwrap();
     assert_eq!(client.release(next).await.unwrap_err().errno(), Errno::IO);
     client.shutdown().await.unwrap();

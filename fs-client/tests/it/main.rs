@@ -1,10 +1,11 @@
 //! The client against a cluster that exists in memory only.
 
+// The proof that the client's futures are `Send` goes through many of them.
+#![recursion_limit = "256"]
 #![allow(clippy::unwrap_used, clippy::expect_used, missing_docs)]
 
 // The mock cluster and the helpers.
 mod bricks;
-mod closed_files;
 mod cluster;
 mod coded_pool;
 mod holds;
@@ -21,6 +22,7 @@ mod store;
 // The tests.
 mod appends;
 mod clones;
+mod closed_files;
 mod coded;
 mod conversions;
 mod crashes;

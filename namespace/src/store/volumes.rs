@@ -149,7 +149,15 @@ mod tests {
     fn volume_records_are_golden() {
         let rules = BTreeMap::from([(Period::Daily, Rule { keep: 14, due_s: 3 })]);
         let (unchecked_from, newest, deep_file) = (Some(Ino(5)), Some(SnapshotId(9)), None);
-        let volume = Volume { unchecked_from, rules, newest, snapshots: 2, deep_file, deadline_s: Some(4) };
+        let volume = Volume {
+            unchecked_from,
+            rules,
+            newest,
+            snapshots: 2,
+            deep_file,
+            deadline_s: Some(4),
+            frees_early: false.into(),
+        };
         golden(volume, "01010501020e06010902000108");
         let name = |text: &'static str| Name::new(text).unwrap();
         let info = SnapshotInfo {

@@ -268,17 +268,18 @@ fn a_restore_keeps_what_belongs_to_the_place(site: &Site) -> Result<()> {
 fn a_failed_restore_changes_nothing(site: &Site) -> Result<()> {
     const STATE: &str = "find . -printf '%p %i %m %U\\n' | sort; cat own/a own/large/file";
     site.as_user(
-        "cd own; mkdir -p closed large lost shared/sub; echo old | tee a closed/file lost/file shared/file
+        "cd own; mkdir -p closed large lost shared/sub; mkdir -m 700 opened; echo old | tee a closed/file lost/file shared/file
         seq 50000 > large/file",
     )?;
     site.sh("install -m 600 /dev/null own/closed/secret; brickyard snapshot create . a
-        rm -r own/lost; echo new | tee own/a own/large/file; brickyard quota set own/large --size 64K
+        chmod 755 own/opened; rm -r own/lost; echo new | tee own/a own/large/file; brickyard quota set own/large --size 64K
         chown 0 own/shared; chmod 755 own/shared; echo new > own/shared/sub/added")?;
     let before = site.sh(STATE)?;
     // The last case fails after the other paths are in place.
     for (path, words) in [
         ("never", "has no own/never"),
         ("closed", "could not be cloned"),
+        ("opened", "first run `chmod 700`"),
         ("large", "do not fit into the quota"),
         ("shared", "cannot move"),
     ] {

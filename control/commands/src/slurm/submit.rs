@@ -14,7 +14,6 @@ use plan::request::is_default;
 use plan::slurm::{SlurmJob, TASK_NUMBER_MAX};
 use queue::submission::{Dialect, Spec};
 
-mod public;
 mod variables;
 mod words;
 
@@ -25,7 +24,7 @@ use crate::options::getopt::Given;
 use crate::options::slurm::{MEMORY, Refused, for_job};
 use crate::options::{self, Options};
 use crate::submit::{Submitter, umask};
-use crate::{Failure, UNABLE, feasible, warn};
+use crate::{Failure, UNABLE, feasible, public, warn};
 use words::{BAD_ARRAY, BAD_DEPENDENCY, BAD_GRES, NO_SUCH_NODES, in_slurms_terms, refusal, words_for};
 
 /// Refuses the options of one source that exclude each other. Between sources, the later one wins.

@@ -59,12 +59,12 @@ impl Client {
         self.run("sync", Ino::ROOT, work).await
     }
 
-    /// [`Client::sync_all`] for a program. It also reports once that a file has lost data which no handle has reported.
+    /// [`Client::sync_all`] for a program. It also tells each user once that a file has lost data which no handle has reported.
     ///
     /// # Errors
     /// The first failure, or that loss.
-    pub async fn sync_mount(&self) -> Result<(), Error> {
-        self.sync_all().await.and_then(|()| self.files.table.report_losses(None))
+    pub async fn sync_mount(&self, uid: u32) -> Result<(), Error> {
+        self.sync_all().await.and_then(|()| self.files.table.report_losses(uid, None))
     }
 
     /// Makes the changes of some files and directories durable. [`Client::follow_losses`] reports those that are lost.
@@ -107,14 +107,14 @@ impl Client {
     ///
     /// # Errors
     /// [`Error::Deadline`], the loss of delegated operations with a session, and the loss of such a file's data.
-    pub(crate) async fn sync_dir(&self, ino: Ino, seen: &SeenLosses) -> Result<(), Error> {
+    pub(crate) async fn sync_dir(&self, ino: Ino, uid: u32, seen: &SeenLosses) -> Result<(), Error> {
         let work = async {
             let reported = self.namespace().delegations.losses.told();
             let mut created = self.files.table.unclean();
             created.retain(|inode| inode.state().created_in == Some(ino));
             self.files.sync(created).await?;
             let names = self.namespace().sync_names(reported, Some((ino, seen))).await;
-            names.and(self.files.table.report_losses(Some(ino)))
+            names.and(self.files.table.report_losses(uid, Some(ino)))
         };
         self.run("fsync", ino, work).await
     }

@@ -40,10 +40,8 @@ pub(crate) struct Failures {
     pub(super) last: Option<Error>,
     /// No handle has reported the last one. The next handle that is opened does.
     pub(super) is_unreported: bool,
-    /// An `fsync` of the file's directory has reported the last one.
-    pub(super) is_reported_to_directory: bool,
-    /// A flush of the whole mount has reported the last one.
-    pub(super) is_reported_to_mount: bool,
+    /// The users who have got the last one, each from the `fsync` of that directory or from a flush of the whole mount.
+    pub(super) told: Vec<(u32, Option<Ino>)>,
 }
 
 /// What the background work knows of an inode.
@@ -239,7 +237,7 @@ impl State {
     /// Records an error for all handles.
     pub(crate) fn fail(&mut self, error: Error) {
         let count = self.failures.count + 1;
-        self.failures = Failures { count, last: Some(error), is_unreported: true, ..Failures::default() };
+        self.failures = Failures { count, last: Some(error), is_unreported: true, told: Vec::new() };
         self.version += 1;
     }
 }

@@ -111,7 +111,7 @@ fn guards_at(table: &[Arc<Guard>], indexes: &[usize]) -> Result<Vec<Arc<Guard>>,
 }
 
 impl SavedFailures {
-    fn of(Failures { count, last, is_unreported }: &Failures) -> Option<Self> {
+    fn of(Failures { count, last, is_unreported, told: _ }: &Failures) -> Option<Self> {
         let last = last.as_ref()?;
         let rule = if let Error::Fs(rule) = last { Some(*rule) } else { None };
         Some(SavedFailures { count: *count, is_unreported: *is_unreported, rule, text: last.to_string() })
@@ -120,7 +120,7 @@ impl SavedFailures {
     fn restore(self) -> Failures {
         let SavedFailures { count, is_unreported, rule, text } = self;
         let last = rule.map_or(Error::Unwritten { bytes: 0, files: 1, changes: 0, why: text }, Error::Fs);
-        Failures { count, last: Some(last), is_unreported }
+        Failures { count, last: Some(last), is_unreported, told: Vec::new() }
     }
 }
 
@@ -148,6 +148,7 @@ impl Inode {
             upkeep: _,
             // These belong to caches.
             version: _,
+            created_in: _,
             harmless_xattrs: _,
             layers_confirmed: _,
         } = &*self.state();
@@ -246,6 +247,7 @@ impl Files {
             creations: _,
             recalls: _,
             report_end_of_write: _,
+            follow_loss: _,
             window: _,
             flight_slots: _,
             small_flight_slots: _,
@@ -360,7 +362,8 @@ mod tests {
     #[test]
     fn an_unreported_error_keeps_its_number() {
         for error in [Error::Fs(FsError::NoSpace), Error::Overtaken, Error::LockLost] {
-            let failures = Failures { count: 3, last: Some(error.clone()), is_unreported: true };
+            let failures =
+                Failures { count: 3, last: Some(error.clone()), is_unreported: true, told: Vec::new() };
             let restored = SavedFailures::of(&failures).map(SavedFailures::restore).unwrap_or_default();
             assert_eq!((restored.count, restored.is_unreported), (3, true));
             assert_eq!(restored.last.map(|last| last.errno()), Some(error.errno()));

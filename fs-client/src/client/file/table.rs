@@ -82,19 +82,16 @@ impl Table {
         }
     }
 
-    /// Returns the loss of a file's data that no handle has reported: once to the directory `dir` in which the file was
-    /// created, and once without a directory to the mount.
-    pub(crate) fn report_losses(&self, dir: Option<Ino>) -> Result<(), Error> {
+    /// Returns the loss of a file's data that no handle has reported. Each user gets it once from the directory `dir` in
+    /// which the file was created, and once without a directory from the mount.
+    pub(crate) fn report_losses(&self, uid: u32, dir: Option<Ino>) -> Result<(), Error> {
         let mut result = Ok(());
         let failed = locked(&self.failed).clone();
         for inode in failed {
             let State { failures, created_in, .. } = &mut *inode.state();
-            let is_reported = match dir {
-                None => &mut failures.is_reported_to_mount,
-                Some(_) if dir == *created_in => &mut failures.is_reported_to_directory,
-                Some(_) => continue,
-            };
-            if !std::mem::replace(is_reported, true) && failures.is_unreported {
+            let is_covered = dir.is_none() || dir == *created_in;
+            if is_covered && failures.is_unreported && !failures.told.contains(&(uid, dir)) {
+                failures.told.push((uid, dir));
                 result = failures.last.clone().filter(|error| !error.is_gone()).map_or(result, Err);
             }
         }

@@ -39,7 +39,8 @@ impl Adapter {
         let (true, handle) = is_change(&request.operation) else { return Vec::new() };
         let mut guards =
             handle.and_then(|handle| self.files.get(handle)).map_or_else(Vec::new, |f| f.guards().to_vec());
-        for of_process in self.process_trees.guards_of(request).into_iter().chain(self.load.guard_of(request)) {
+        for of_process in self.process_trees.guards_of(request).into_iter().chain(self.load.guard_of(request))
+        {
             if !guards.iter().any(|guard| Arc::ptr_eq(guard, &of_process)) {
                 guards.push(of_process);
             }

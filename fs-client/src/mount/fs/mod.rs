@@ -393,6 +393,7 @@ impl Adapter {
             return self.dispatch_virtual(ino, request, reply);
         }
         let caller = Caller::of(request);
+        let uid = request.uid;
         let reply = self.follow_change(request, reply);
         match request.operation {
             O::Lookup { name } => self.lookup(caller, ino, name, reply),
@@ -517,12 +518,11 @@ impl Adapter {
             }
             O::FsyncDir { handle } => {
                 let dir = or_bad_handle!(reply, self.dirs.get(handle));
-                self.spawn_nothing(
-                    reply,
-                    |client| async move { client.sync_dir(ino, &dir.seen_losses).await },
-                );
+                self.spawn_nothing(reply, |client| async move {
+                    client.sync_dir(ino, uid, &dir.seen_losses).await
+                });
             }
-            O::SyncFs => self.spawn_nothing(reply, |client| async move { client.sync_mount().await }),
+            O::SyncFs => self.spawn_nothing(reply, |client| async move { client.sync_mount(uid).await }),
             O::FAllocate { handle, offset, len, mode } => {
                 self.fallocate((handle, request.uid), offset, len, mode, reply)
             }

@@ -123,7 +123,7 @@ impl Adapter {
         }
         if attribute == SYNC_XATTR.as_bytes() || attribute == USERS_SYNC_XATTR {
             return self.spawn(reply, |client, reply| async move {
-                answer_xattr(reply, size, client.sync_mount().await.map(|()| Bytes::new()));
+                answer_xattr(reply, size, client.sync_mount(uid).await.map(|()| Bytes::new()));
             });
         }
         if let Some(task) = task_to_sync(attribute) {

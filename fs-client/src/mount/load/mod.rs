@@ -175,7 +175,11 @@ impl Load {
             locked(&self.tallies).push(tally.clone());
             Thread { tally, classified: now, guard: None, queries: kinds::Queries::default() }
         });
-        work(threads.entry(key).or_insert(Thread { classified: now, guard: deadline.map(Guard::until), ..thread }))
+        work(threads.entry(key).or_insert(Thread {
+            classified: now,
+            guard: deadline.map(Guard::until),
+            ..thread
+        }))
     }
 
     /// Records the tally of the request that has opened a file.
@@ -252,7 +256,12 @@ mod tests {
 
     /// Counts a flush of a thread that is in `workload` at the time `now`.
     fn flush(load: &Load, key: ThreadKey, now: Instant, workload: Workload) {
-        let tally = load.with_thread(key, now, |_| Some(Membership { workload, deadline: None }), |thread| thread.tally.clone());
+        let tally = load.with_thread(
+            key,
+            now,
+            |_| Some(Membership { workload, deadline: None }),
+            |thread| thread.tally.clone(),
+        );
         Meter { tally, kind: Kind::Flush, ino: Ino(5), changed: None, started: Instant::now() }
             .finish(Some(0));
     }

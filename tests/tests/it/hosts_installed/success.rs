@@ -22,7 +22,9 @@ fn start_jobs(hosts: &mut Fresh) -> Result<()> {
     hosts.sh("server1", "qconf -mattr queue slots 4 all.q")?;
     hosts.sh_as("server1", "ann", &format!("{JOB}; mkdir /tmp/codes"))?;
     for (name, command) in KINDS {
-        let start = format!("(set +e; ({command} {name}\n); echo $? >/tmp/codes/{name}) &>/tmp/{name}.log </dev/null &");
+        let start = format!(
+            "(set +e; ({command} {name}\n); echo $? >/tmp/codes/{name}) &>/tmp/{name}.log </dev/null &"
+        );
         hosts.sh_as("server1", "ann", &start)?;
     }
     hosts.until("node1", "wc -l </tmp/begun", "4")

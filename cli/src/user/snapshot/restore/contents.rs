@@ -5,6 +5,7 @@
 //!
 //! 1. Such a directory keeps its settings, its permissions and its trash (`a_restore_keeps_what_belongs_to_the_place`).
 //! 2. A directory of the replaced tree has the permissions of its original, or is private.
+//! 3. No file returns into a directory whose mode has been opened since (`a_failed_restore_changes_nothing`).
 
 use std::collections::HashSet;
 use std::os::unix::ffi::OsStrExt;
@@ -61,6 +62,7 @@ impl Contents {
         while index < kept.len() {
             let live = kept[index].live.clone();
             let old = source.open(&kept[index].below)?;
+            check_access(&old, &live)?;
             for name in live.names()? {
                 let entry = live.entry(&name);
                 let below = kept[index].below.join(&name);
@@ -145,6 +147,17 @@ impl Contents {
             }
         }
     }
+}
+
+/// Rule 3. The files of a closed directory often have mode 0644.
+fn check_access(old: &Node, live: &Directory) -> Result<()> {
+    let mode = old.meta.mode() & 0o7777;
+    ensure!(
+        live.open()?.meta.mode() & !mode & 0o055 == 0,
+        "more users can read {} than in the snapshot: first run `chmod {mode:o}` on it, or restore with --to",
+        shown(&live.path)
+    );
+    Ok(())
 }
 
 fn keep(live: Directory, below: PathBuf, parent: Option<usize>) -> Result<Kept> {

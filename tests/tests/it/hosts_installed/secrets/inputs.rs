@@ -55,6 +55,9 @@ while sleep 0.2; do echo >project/SECRET-directory/SECRET-busy; done
 END
 C=SECRET-qsub-all qsub -V -N PUBLIC-running -q all.q@node1 -v A=SECRET-qsub busy.sh PUBLIC-argument
 sbatch -w server1 --export=ALL,A=SECRET-sbatch --wrap 'A=SECRET-wrap sleep 900; true'
+qsub -sync y -h -v A=SECRET-qsub-waiting busy.sh &>/dev/null </dev/null &
+sbatch -W -H --export=ALL,A=SECRET-sbatch-waiting --wrap 'echo SECRET-wrap-waiting' &>/dev/null </dev/null &
+srun --begin=now+1hour --export=ALL,A=SECRET-srun-waiting true &>/dev/null </dev/null &
 held=$(echo 'echo SECRET-standard-input' | qsub -terse -h -v A=SECRET-held)
 qalter -v A=SECRET-qalter $held; qresub $held
 "#;
