@@ -143,8 +143,9 @@ fn a_job_does_not_run_as_another_person() {
         c.start_agent_after(if is_guest_on_agent { as_guest } else { "" });
         c.ok(&format!("qconf -mattr queue prolog 'root@touch {}' all.q", c.file("prolog").display()));
         // If the agent's host agrees with the submitter's, only the master's name for the uid shows the clash.
-        let submit = "setpriv --reuid 65534 --regid 65534 --clear-groups qsub -cwd -b y touch ran";
-        c.ok(&format!("unshare --mount sh -ec '{as_guest}; {submit}'"));
+        let submit =
+            "setpriv --reuid 65534 --regid 65534 --clear-groups /proc/self/fd/3 qsub -cwd -b y touch ran";
+        c.ok(&format!("unshare --mount sh -ec '{as_guest}; {submit}' 3<\"$0\""));
         c.wait_state(1, "Eqw");
         let reason = if is_guest_on_agent {
             "is guest on node1, and not \"nobody\""

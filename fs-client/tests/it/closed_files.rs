@@ -18,7 +18,10 @@ const OUTAGE: Duration = Duration::from_secs(300);
 
 /// An exclusive client, whose `close` of a new file does not wait.
 async fn client(cluster: &Cluster) -> Client {
-    cluster.client_with(ClientConfig { sharing: Sharing::Sole, ..cluster.config() }).await
+    let client = cluster.client_with(ClientConfig { sharing: Sharing::Sole, ..cluster.config() }).await;
+    // A renewal tells the client that the bricks have space.
+    cluster.namespace.until_renewed().await;
+    client
 }
 
 async fn write_and_close(client: &Client, data: &[u8]) -> Ino {

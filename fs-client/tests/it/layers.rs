@@ -11,7 +11,7 @@ use wire::fuzz::{Campaign, Random};
 use wire::id::Ino;
 use wire::job::{MergeTask, Task};
 use wire::map::ROLLBACK_EPOCH_GAP;
-use wire::status::Status;
+use wire::status::{FsError, Status};
 use wire::timing::RETIRED_LAYER_LIFETIME;
 
 use crate::bricks::{CHUNK_BYTES, Fault};
@@ -227,6 +227,17 @@ async fn truncation_uncovers_no_lower_layer() {
     assert!(read.is_empty() || read == b"new", "{read:?}");
 }
 
+/// The first attempt of a write meets `fault`, and a full brick ends the write. No cancellation is accepted.
+fn fail_write_after(cluster: &Cluster, fault: Fault) {
+    let attempts = AtomicU64::new(0);
+    cluster.world.fault(move |_, request| match request {
+        BrickRequest::Write { .. } if attempts.fetch_add(1, Ordering::SeqCst) == 0 => Some(fault),
+        BrickRequest::Write { .. } => Some(Fault::Refuse(Status::Fs(FsError::NoSpace))),
+        BrickRequest::Cancel(_) => Some(Fault::Refuse(Status::Busy)),
+        _ => None,
+    });
+}
+
 #[tokio::test(start_paused = true)]
 async fn lease_is_kept_until_a_failed_write_is_cancelled() {
     let cluster = start().await;
@@ -234,11 +245,7 @@ async fn lease_is_kept_until_a_failed_write_is_cancelled() {
         cluster.client_with(ClientConfig { deadline: Duration::from_secs(1), ..cluster.config() }).await;
     let (file, delay) = (create(&client, "live").await, Duration::from_secs(30));
     let ino = file.ino();
-    cluster.world.fault(move |_, request| match request {
-        BrickRequest::Write { .. } => Some(Fault::Slow(delay)),
-        BrickRequest::Cancel(_) => Some(Fault::Refuse(Status::Busy)),
-        _ => None,
-    });
+    fail_write_after(&cluster, Fault::Slow(delay));
     client.write_at(&file, 0, b"late").await.unwrap();
     client.fsync(&file).await.unwrap_err();
     // The close may report the error again.
@@ -259,7 +266,7 @@ async fn lease_is_released_at_last_if_the_head_stays_unreachable() {
         cluster.client_with(ClientConfig { deadline: Duration::from_secs(1), ..cluster.config() }).await;
     let file = create(&client, "live").await;
     let ino = file.ino();
-    cluster.world.fault(|_, _| Some(Fault::Refuse(Status::Busy)));
+    fail_write_after(&cluster, Fault::Refuse(Status::Busy));
     client.write_at(&file, 0, b"lost").await.unwrap();
     client.fsync(&file).await.unwrap_err();
     // The close may report the error again.

@@ -147,6 +147,11 @@ impl FakeNamespace {
         let disk = ServerDisk { total_bytes: 100 << 30, free_bytes: percent << 30, ..ServerDisk::default() };
         *self.disk.lock().unwrap() = Some(disk);
         // Each client sends a renewal only after it has handled the previous reply.
+        self.until_renewed().await;
+    }
+
+    /// Returns when every client has the reply to a later renewal.
+    pub async fn until_renewed(&self) {
         let renewed = self.renewals.load(Ordering::SeqCst) + 3 * self.sessions() as u64;
         until("the renewals", || self.renewals.load(Ordering::SeqCst) >= renewed).await;
     }

@@ -433,10 +433,12 @@ fn a_stop_waits_for_an_unavailable_chain_only_so_long() -> Result<()> {
     wait::until_true("a chain is unavailable", Duration::from_secs(60), || {
         Ok(status::health(&cluster.status_json()?)? == "unavailable")
     })?;
-    // A chunk and more for every chain; of the one that is away that is less than makes writers wait.
+    // Every chain gets data, and all of it is less than makes the writer wait.
     // It stays open: closing would wait for it.
     let late = File::create(dir.join("late"))?;
-    late.write_all_at(&seed::bytes(57, 0, 80_000_000), 0)?;
+    for chunk in 0..20 {
+        late.write_all_at(&seed::bytes(57, 0, 1_000_000), chunk << 22)?;
+    }
     let begun = Instant::now();
     let ended = cluster.stop_somehow(STOP_MAX)?;
     println!("stopped after {:?}", begun.elapsed());

@@ -134,7 +134,7 @@ fn the_jobs_of_a_dead_host_run_again_or_are_accounted_as_lost() -> Result<()> {
 }
 
 #[test]
-fn a_job_outlasts_its_hosts_partition_and_a_restart_of_the_mount() -> Result<()> {
+fn a_job_outlasts_a_partition_and_its_agent_a_restart_of_the_mount() -> Result<()> {
     let mut fleet = Fleet::start(&["ha", "ha"])?;
     fleet.start_masters(&[0], &SHORT_TIMEOUTS.replace("'10s'", "'1h'"))?;
     let args = format!("agent --root {ROOT} --spool /srv/brickyard/spool --host other-name");
@@ -150,13 +150,13 @@ fn a_job_outlasts_its_hosts_partition_and_a_restart_of_the_mount() -> Result<()>
     fleet.nodes[1].mount.kill9()?;
     std::fs::write(go, "")?;
     fleet.nodes[1].remount()?;
-    fleet.nodes[0].sh(&format!("{QSUB} true"))?;
+    // The killed mount may have lost the job's data.
+    fleet.nodes[0].until("brickyard qstat -j 1", "the mount has ended")?;
+    fleet.nodes[0].sh("brickyard qmod -cj 1")?;
     fleet.drain(0)?;
     let accounts = fleet.accounts(0)?;
-    ensure!(
-        accounts.len() == 2 && accounts.iter().all(|end| end.succeeded && end.host == "other-name"),
-        "{accounts:?}"
-    );
+    let ends = accounts.iter().map(|end| (end.succeeded, end.host.as_str()));
+    ensure!(ends.eq([(false, "other-name"), (true, "other-name")]), "{accounts:?}");
     fleet.finish()
 }
 

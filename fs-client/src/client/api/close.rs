@@ -52,10 +52,6 @@ impl Client {
         is_done || self.files.write_back_after_close(&file.inode)
     }
 
-    /// Does nothing.
-    #[deprecated(note = "a removal finds the unflushed files by itself")]
-    pub fn note_close(&self, _file: &File) {}
-
     /// Closes a handle, after its writes are committed and their size is flushed. A file that was created under a
     /// delegation is written back in the background instead.
     ///

@@ -16,6 +16,6 @@ fn root_gets_mail_about_a_dead_brick() -> Result<()> {
         mail = boxes.iter().map(|done| done.text()).collect();
         Ok(mail.contains("on server2 is down"))
     })?;
-    ensure!(mail.lines().any(|line| line.starts_with("To: root")), "{mail}");
+    ensure!(mail.lines().any(|line| line == "To: <root>"), "{mail}");
     Ok(())
 }

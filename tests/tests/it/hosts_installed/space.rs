@@ -47,7 +47,8 @@ fn a_job_that_fills_the_disk_of_the_only_server_ends_alone() -> Result<()> {
         "qsub -b y -j y -o /dev/null 'fallocate -l 9M $TMPDIR/f; until [ -e /tmp/go ]; do sleep 0.1; done'";
     hosts.sh_as("server1", "bob", modest)?;
     let greedy = "qsub -sync y -b y -j y -o /dev/null 'fallocate -l 700M $TMPDIR/f; sleep 600'";
-    hosts.run_as("server1", "ann", greedy)?.exited_with(&[137])?;
+    let ended = hosts.run_as("server1", "ann", greedy)?.exited_with(&[1])?.error_text();
+    ensure!(ended.contains("SIGKILL"), "{ended}");
 
     hosts.until("server1", "touch ~bob/later && echo created", "created")?;
     hosts.sh("server1", "touch /tmp/go")?;

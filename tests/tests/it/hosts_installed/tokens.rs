@@ -10,8 +10,9 @@ fn a_revoked_token_admits_no_host() -> Result<()> {
     let mut hosts = Fresh::bare(1, 1)?;
     hosts.set_up()?;
     let token = hosts.sh("server1", "brickyard token host --no-admin")?;
+    // `setup` has used one token itself, and has printed another.
     let listed = hosts.sh("server1", "brickyard token list")?;
-    ensure!(listed.lines().count() == 3 && listed.contains("host --no-admin"), "{listed}");
+    ensure!(listed.lines().count() == 4 && listed.contains("host --no-admin     0     1"), "{listed}");
 
     hosts.sh("server1", &format!("brickyard token revoke {token}"))?;
     let refusal = hosts.refusal("node1", &format!("echo {token} | brickyard join -"))?;
@@ -19,8 +20,7 @@ fn a_revoked_token_admits_no_host() -> Result<()> {
     let refusal = hosts.refusal("server1", &format!("brickyard token revoke {token}"))?;
     ensure!(refusal.contains("no valid token") && !refusal.contains(&token), "{refusal}");
 
-    // The token that `setup` has printed is left.
     let ids = "brickyard token list | awk 'NR > 1 { print $1 }'";
-    same(&hosts.sh("server1", &format!("brickyard token revoke $({ids}) >/dev/null; {ids}"))?, "")?;
+    same(&hosts.sh("server1", &format!("{ids} | xargs -n1 brickyard token revoke >/dev/null; {ids}"))?, "")?;
     hosts.join("node1")
 }

@@ -20,9 +20,9 @@ chmod +x watch/systemctl; PATH=/srv/watch:$PATH
 "#;
 
 const SHARED: &str = "
-cd /mnt/brickyard; brickyard volume create home; brickyard trash keep home --for 30d
+cd /mnt/brickyard; brickyard volume create home; brickyard trash keep home --for 30d --min-age 0s
 mkdir -m 1777 shared; echo PUBLIC-shared >shared/PUBLIC-shared; setfattr -n user.note -v PUBLIC-attribute shared/PUBLIC-shared
-brickyard trash keep shared --for 30d
+brickyard trash keep shared --for 30d --min-age 0s
 ";
 
 /// Her home protects most of these files, and their own mode protects the others.
