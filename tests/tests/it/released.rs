@@ -333,7 +333,7 @@ fn verify_additions_of_0_4_0(node: &Node) -> Result<()> {
     node.expect("cat jobs/urgent", "urgent")?;
     node.expect_json(
         "io list --data /srv/brickyard",
-        &json!({ "limits": [{ "uid": 1234, "operations": 500 }] }),
+        &json!({ "limits": [{ "uid": 1234, "operations_per_second": 500 }] }),
     )?;
     node.expect("cat history/snapper/.snapshots/1/info", "stored")
 }
@@ -346,10 +346,10 @@ fn a_master_takes_over_the_control_directory_of_0_2_0() -> Result<()> {
     let expect = |line: &str, expected| {
         node.expect(&format!("cd {root}; export BRICKYARD_ROOT={root}; {line}"), expected)
     };
-    let files = "find jobs/incoming assign/node1 reports -type f -printf '%p\\n' | sort";
+    let files = "find jobs/incoming jobs/reports -type f; ls hosts/node1/assign";
     let ends = |job| format!("brickyard qacct -j {job} | awk '$1 == \"exit_status\" {{ print $2 }}'");
     node.unpack("control-directory", "/srv/brickyard")?;
-    expect(files, "TODO")?;
+    expect(files, "jobs/incoming/job.3\njobs/reports/1.1.1@node1.ended\n1.1.1\n2.1.1\n2.1.1.lock")?;
 
     let master = node.spawn(&format!("master --root {root}"))?;
     eventually(|| {
