@@ -17,7 +17,7 @@ usage: qalter [options] JOB,... | -u USER,...
 Changes jobs: by number, name or pattern. Tasks that run keep their resources and limits.
 
 It takes the options of qsub, except -t, -b, -shell, -C, -V, -now and -sync. An option replaces the job's value whole,
-so -l drops the requests that it does not repeat.
+so -l drops the requests that it does not repeat. Only you and root can read the values of -v.
 
   -ar NONE, -binding none    take a reservation or a binding back
   -h u|o|s        set a hold, as qhold does

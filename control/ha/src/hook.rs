@@ -115,7 +115,10 @@ pub fn notify(command: Option<&str>, event: Event<'_>) {
 
 #[cfg(test)]
 mod tests {
+    use rustix::thread::{CapabilitySet, capabilities};
+
     use super::*;
+    use crate::oom;
 
     #[test]
     fn a_failure_has_the_status_and_the_last_line_and_variables_stay_text() {
@@ -123,6 +126,17 @@ mod tests {
         let result = run("echo first; echo \"$NAME\" >&2; exit 3", &variables, TIME_LIMIT, &Stop::new());
         assert_eq!(result, Err("exit status: 3: $(exit 0); `x`".to_owned()));
         assert_eq!(run("true", &[], TIME_LIMIT, &Stop::new()), Ok(()));
+    }
+
+    #[test]
+    fn a_hook_is_not_protected() -> std::io::Result<()> {
+        let before = oom::current()?;
+        oom::protect();
+        let has_right = capabilities(None)?.effective.contains(CapabilitySet::SYS_RESOURCE);
+        assert!(!has_right || oom::is_protected());
+        let line = format!("test $(cat /proc/self/oom_score_adj) = {}", before.max(0));
+        assert_eq!(run(&line, &[], TIME_LIMIT, &Stop::new()), Ok(()));
+        Ok(())
     }
 
     #[test]

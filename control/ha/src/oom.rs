@@ -4,7 +4,7 @@
 //! that an unprivileged process may set. A stage therefore sets its value before it becomes the user.
 //!
 //! 1. A job goes first, and its shepherd does not (`a_job_is_killed_before_its_shepherd` in the crate `control`).
-//! 2. A service or a hook does not inherit a daemon's protection (`only_daemons_are_protected`).
+//! 2. A service or a hook does not inherit a daemon's protection (`a_hook_is_not_protected`).
 
 use std::ffi::CStr;
 use std::io;
@@ -27,7 +27,7 @@ pub fn set(value: &str) -> io::Result<()> {
     Ok(rustix::io::write(file, value.as_bytes()).map(drop)?)
 }
 
-fn current() -> io::Result<i32> {
+pub(crate) fn current() -> io::Result<i32> {
     std::fs::read_to_string(&*OWN.to_string_lossy())?.trim().parse().map_err(io::Error::other)
 }
 
@@ -47,26 +47,5 @@ pub fn protect() {
         Ok(()) => {}
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
         Err(error) => tracing::warn!(%error, "the kernel may kill this process when memory runs out"),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use rustix::thread::CapabilitySet;
-
-    use super::*;
-
-    #[test]
-    fn only_daemons_are_protected() -> io::Result<()> {
-        let before = current()?;
-        protect();
-        let has_right = rustix::thread::capabilities(None)?.effective.contains(CapabilitySet::SYS_RESOURCE);
-        assert!(!has_right || current()? <= DAEMON);
-        let line =
-            format!("test $(cat /proc/self/oom_score_adj) = {}", if is_protected() { 0 } else { before });
-        assert_eq!(crate::hook::run(&line, &[], Duration::from_secs(60), &files::Stop::new()), Ok(()));
-        Ok(())
     }
 }

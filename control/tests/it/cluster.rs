@@ -221,10 +221,9 @@ impl Cluster {
         self.command(words).output().unwrap().into()
     }
 
-    /// A bash script that has the scheduler's commands, and ends at the first failure.
+    /// A bash script that has the `q` commands, and ends at the first failure.
     pub fn sh(&self, script: &str) -> Said {
-        let names = commands::COMMANDS.iter().chain(commands::SLURM_COMMANDS).map(|(name, _)| name);
-        let functions: Vec<_> = names.map(|name| format!("{name}() {{ \"$0\" {name} \"$@\"; }}\n")).collect();
+        let functions = commands::COMMANDS.map(|(name, _)| format!("{name}() {{ \"$0\" {name} \"$@\"; }}\n"));
         let mut bash = Command::new("bash");
         bash.args(["-ec", &(functions.concat() + script)]).arg(exe()).current_dir(self.work());
         bash.env("BRICKYARD_ROOT", self.dir.path())

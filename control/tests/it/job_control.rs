@@ -101,7 +101,7 @@ fn a_job_is_killed_before_its_shepherd() {
     c.submit(&["-sync", "y", "-o", "out"], &format!("{show} /proc/$PPID/oom_score_adj\n"));
     assert_eq!(c.text("out").unwrap(), format!("1000\n1000\n{own}"));
     assert_eq!(c.text("of-root").unwrap(), own);
-    assert_eq!(c.ok(&format!("qrsh -now n {show}; srun {show}")), "1000\n1000\n");
+    assert_eq!(c.ok(&format!("qrsh -now n {show}; $0 srun {show}")), "1000\n1000\n");
 }
 
 fn a_job_is_as_private_as_its_submitter() {
@@ -134,7 +134,7 @@ fn no_public_file_has_a_value_of_a_variable() {
     assert!(c.ok(&format!("qstat -j {id}")).contains("B=secret-2"));
     c.ok(&format!("qresub -o copy -v A=secret-4 {id}"));
     c.wait_text("copy", "secret-4 secret-2 secret-3\n");
-    c.ok("srun --exp ALL,A=secret true; sbatch -W --wrap 'A=secret true'; qsub -sync y -cwd -b y 'A=secret true'");
+    c.ok("$0 srun --export ALL,A=secret true; $0 sbatch -W --wrap 'A=secret true'; qsub -sync y -cwd -b y 'A=secret true'");
     assert_eq!(c.ok(&search), "");
     c.kill_master();
     c.start_master();
@@ -216,8 +216,8 @@ fn mail_waits_for_a_mailer_and_its_user_is_told() {
         ("qsub -h -m n -b y true", false),
         ("qalter -m e 1", true),
         ("qalter -N renamed 1", false),
-        ("sbatch -H --mail-type=END --wrap true", true),
-        ("scontrol update JobId=2 MailType=END", true),
+        ("$0 sbatch -H --mail-type=END --wrap true", true),
+        ("$0 scontrol update JobId=2 MailType=END", true),
         ("qsub -cwd -sync y -m e -M ann -b y true", true),
     ] {
         let said = c.sh(line);

@@ -10,6 +10,7 @@ use namespace::store::identity;
 use tokio::task::JoinSet;
 use wire::brick::BrickProtocol;
 use wire::id::{BootId, BrickId, MapEpoch};
+use wire::join::TokenHash;
 use wire::meta::*;
 use wire::net::typed::Typed;
 use wire::net::{CallError, Endpoint, NetError, Role, Service};
@@ -17,7 +18,7 @@ use wire::status::Status;
 use wire::version::{Added, PROTOCOL_VERSION as NEW, RELEASED_VERSION as OLD};
 
 use crate::cluster::{FakeBrick, until};
-use crate::harness::{CLUSTER, ROOT, World, registration};
+use crate::harness::{CLUSTER, World, registration};
 use crate::raft_harness::{Caller, RaftCluster, address};
 
 /// The format of a directory that the last release opens.
@@ -231,13 +232,13 @@ async fn newer_command_is_not_proposed() {
     cluster.kill(0).await;
     cluster.start_speaking(0, NEW).await;
     let mount = cluster.mount(10, NEW).await;
-    let newer = ClusterRequest::ReportLoss(Added(LossReport::Read(ROOT)));
-    assert_eq!(mount.cluster(newer.clone()).await, Err(Status::Malformed));
+    let newer = ClusterRequest::Credentials(CredentialRequest::RevokeToken(Added(TokenHash([1; 32]))));
+    assert_eq!(cluster.admin.cluster(newer.clone()).await, Err(Status::Malformed));
     mount.lookup("dir").await.unwrap();
     cluster.assert_is_old();
 
     assert_eq!(cluster.upgrade(UpgradeRequest::Finalize { force: false }).await.cluster, NEW);
-    mount.cluster(newer).await.unwrap();
+    cluster.admin.cluster(newer).await.unwrap();
 }
 
 #[test]

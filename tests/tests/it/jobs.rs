@@ -386,7 +386,10 @@ fn no_accepted_job_is_lost_or_run_twice() -> Result<()> {
     eprintln!("{JOBS} jobs over two crashes: {ended} ran, {lost} are accounted as lost");
     // Two slots, two crashes: no more than four can have been running.
     ensure!(lost <= 4, "{lost} jobs were lost");
-    wait::until_true("nothing is listed", JOB_LIMIT, || Ok(lab.q("qstat").ok()?.text().is_empty()))?;
+    // A job that has outlived its mount stays in the error state.
+    wait::until_true("no other job is listed", JOB_LIMIT, || {
+        Ok(lab.q("qstat").ok()?.text().lines().skip(2).all(|line| line.contains(" Eqw ")))
+    })?;
     for (_, id) in &ids {
         ensure!(lab.accounts(id)?.len() == 1, "job {id} is accounted again");
     }

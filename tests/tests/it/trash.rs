@@ -238,7 +238,7 @@ fn a_day_that_is_over_is_gone() -> Result<()> {
 
 /// More is written and removed than the disk can hold: what is in the trash makes room, and writing goes on.
 #[test]
-fn a_full_trash_is_in_nobodys_way() -> Result<()> {
+fn a_full_trash_that_frees_early_is_in_nobodys_way() -> Result<()> {
     let mut cluster = Cluster::prepare(Options { bricks: Some(2), ..Options::default() })?;
     let disk = SmallDisk::at(&cluster.workshop().dir("disk")?, 700)?;
     cluster.move_data(&disk.0.join("data"));
@@ -247,6 +247,7 @@ fn a_full_trash_is_in_nobodys_way() -> Result<()> {
     }
     cluster.up()?;
     let kept = Kept::of(cluster)?;
+    kept.trash(0, &["keep", "--for", "30d", "--min-age", "0s", "--free-early"], &kept.top)?.success()?;
     let mut written = 0;
     for number in 0..22 {
         let path = kept.top.join(format!("{number}"));
