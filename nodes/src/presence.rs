@@ -1,11 +1,13 @@
 //! What is known about a node's installer and daemon.
 
+use std::collections::BTreeSet;
+use std::ops::Range;
+
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
 
 use crate::Site;
 use crate::records::{self, Version};
-use crate::users::local::LocalIds;
 
 /// How far an installer has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,6 +49,15 @@ pub struct Boot {
     pub protocol: Option<u16>,
     /// The host's own users and groups. Release 0.4.0 neither writes nor reads them.
     pub local_ids: Option<LocalIds>,
+}
+
+/// A host's users, groups and subordinate ids, without those that the cluster's accounts give it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LocalIds {
+    pub(crate) users: BTreeSet<(String, u32)>,
+    pub(crate) groups: BTreeSet<(String, u32)>,
+    /// The subordinate uids and gids.
+    pub(crate) ranges: Vec<(String, Range<u64>)>,
 }
 
 /// Whether a machine's daemon runs. After a crash this stays true until the machine's mount loses its locks.

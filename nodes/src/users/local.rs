@@ -12,10 +12,10 @@ use std::ops::Range;
 use std::path::Path;
 
 use anyhow::{Result, bail};
-use serde::{Deserialize, Serialize};
 
 use super::{Account, NUMBERS};
-use crate::{Site, presence, records};
+use crate::presence::{self, LocalIds};
+use crate::{Site, records};
 
 /// The files that [`LocalIds::read`] reads.
 pub(crate) const FILES: [&str; 4] = ["etc/passwd", "etc/group", "etc/subuid", "etc/subgid"];
@@ -63,15 +63,6 @@ impl Table {
             Some((named.map_or(owner, |(name, _)| name).clone(), start..end))
         })
     }
-}
-
-/// The entries of a host's files, without those that the cluster's accounts give it.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LocalIds {
-    users: BTreeSet<(String, u32)>,
-    groups: BTreeSet<(String, u32)>,
-    /// The subordinate uids and gids.
-    ranges: Vec<(String, Range<u64>)>,
 }
 
 impl LocalIds {

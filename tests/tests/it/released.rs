@@ -356,7 +356,7 @@ fn a_master_takes_over_the_control_directory_of_0_2_0() -> Result<()> {
         expect(&ends(1), "7")?;
         expect("brickyard qstat | awk 'NR > 2 { print $1, $3, $5 }'", "2 assigned r\n3 waiting qw")?;
         expect("test -e master/require-proofs", "")?;
-        expect(files, "TODO")
+        expect(files, "2.1.1.lock\nping\nruns")
     })?;
 
     // The host has lost job 2, which may run again.
