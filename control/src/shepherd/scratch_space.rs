@@ -27,9 +27,15 @@ fn margin(total_bytes: u64) -> u64 {
     (total_bytes / 25).clamp((total_bytes / 3).min(384 << 20), 6 << 30)
 }
 
+/// Whether a directory is on the filesystem of a namespace server.
+pub(super) fn is_beside_namespace(dir: &Path) -> bool {
+    let device = |path: &Path| path.metadata().ok().map(|found| found.dev());
+    device(NAMESPACE_DIR.as_ref()).is_some_and(|namespace| device(dir) == Some(namespace))
+}
+
 /// The bytes that are missing from the margin. 0 if the namespace is on another filesystem.
 fn shortage(tmpdir: &Path) -> io::Result<u64> {
-    if tmpdir.metadata()?.dev() != Path::new(NAMESPACE_DIR).metadata()?.dev() {
+    if !is_beside_namespace(tmpdir) {
         return Ok(0);
     }
     // The server runs as root, which can also use the reserved blocks.
@@ -93,7 +99,7 @@ impl ScratchSpace {
     /// Whether the job has to end. `elapsed` is its age.
     pub fn must_end(&mut self, elapsed: Duration) -> bool {
         self.check(elapsed).unwrap_or_else(|error| {
-            // Most hosts have no namespace server, and a job may remove its directory.
+            // A job may remove its directory.
             if error.kind() != io::ErrorKind::NotFound {
                 tracing::debug!(%error, "the size of TMPDIR is unknown");
             }

@@ -213,7 +213,9 @@ pub(super) fn environment(
         *path =
             format!("{}:{path}", links.filter(|dir| dir.join("srun").exists()).unwrap_or(commands).display());
     }
-    let tmpdir = env.get("TMPDIR").filter(|dir| Path::new(dir).is_dir()).unwrap_or(&places.tmpdir).clone();
+    // Beside a namespace server, only the job's own directory is bounded.
+    let is_usable = |dir: &Path| dir.is_dir() && !super::scratch_space::is_beside_namespace(dir);
+    let tmpdir = env.get("TMPDIR").filter(|dir| is_usable(dir.as_ref())).unwrap_or(&places.tmpdir).clone();
     env.extend(work.grant.variables.clone());
     let own = [
         ("PWD", places.cwd.clone()),

@@ -49,6 +49,13 @@ fn a_job_that_fills_the_disk_of_the_only_server_ends_alone() -> Result<()> {
     let greedy = "qsub -sync y -b y -j y -o /dev/null 'fallocate -l 700M $TMPDIR/f; sleep 600'";
     let ended = hosts.run_as("server1", "ann", greedy)?.exited_with(&[1])?.error_text();
     ensure!(ended.contains("SIGKILL"), "{ended}");
+    // Many logins export `TMPDIR`, and Slurm's jobs inherit it.
+    let inherited =
+        "export TMPDIR=/tmp; sbatch -QW -o out --wrap 'echo $TMPDIR; srun printenv TMPDIR'; cat out
+                     srun -Q printenv TMPDIR; salloc -Q srun printenv TMPDIR; qrsh -now n -V printenv TMPDIR";
+    let seen = hosts.sh_as("server1", "ann", inherited)?;
+    ensure!(seen.lines().filter(|dir| dir.starts_with("/tmp/")).count() == 5, "{seen}");
+    same(&hosts.sh_as("server1", "ann", "TMPDIR=$HOME srun -Q printenv TMPDIR")?, "/mnt/brickyard/home/ann")?;
 
     hosts.until("server1", "touch ~bob/later && echo created", "created")?;
     hosts.sh("server1", "touch /tmp/go")?;
