@@ -11,6 +11,7 @@
 //!    (`damaged_backup_is_rejected`).
 //! 4. A state that is restored from before a finalization adopts the higher cluster version
 //!    (`backup_from_before_the_finalization_adopts_the_higher_version`).
+//! 5. A restored state has no join tokens, because they may have been used or revoked since (`restore_brings_no_token_back`).
 
 mod export;
 pub mod file;
@@ -25,7 +26,7 @@ use crate::fsck::scan;
 use crate::machine::adoption;
 use crate::store::db::{Db, Durability};
 use crate::store::hold::DirGuard;
-use crate::store::{Changes, Write, identity};
+use crate::store::{Changes, Write, identity, keys};
 
 /// The bytes of records in one batch of a restore.
 const BATCH_BYTES: usize = 4 << 20;
@@ -46,6 +47,9 @@ pub fn restore(
     let db = Db::open_with(dir, Durability::Log, DirGuard::default())?;
     let (mut batch, mut batch_bytes) = (Changes::new(), 0);
     let read = file::read(backup, progress, &mut |key, value| {
+        if keys::is_of_token(key) {
+            return Ok(());
+        }
         batch_bytes += key.len() + value.len();
         batch.insert(key.to_vec(), Some(value.to_vec()));
         if batch_bytes >= BATCH_BYTES {

@@ -328,6 +328,11 @@ pub fn token_restrictions(hash: &[u8]) -> Vec<u8> {
     [b"k", hash].concat()
 }
 
+/// Whether a key belongs to a join token.
+pub fn is_of_token(key: &[u8]) -> bool {
+    matches!(key.first(), Some(b'K' | b'k'))
+}
+
 /// `i node`: a credential.
 pub fn credential(node: NodeId) -> Vec<u8> {
     [CREDENTIALS, &node.0].concat()

@@ -232,3 +232,17 @@ async fn backup_from_before_the_finalization_adopts_the_higher_version() {
     cluster.assert_consistent().await;
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restore_brings_no_token_back() {
+    let mut cluster = Cluster::new(2, |_| {}).await;
+    let (hash, purpose) = (wire::join::TokenHash([1; 32]), TokenPurpose::Role.into());
+    let create = ClusterRequest::MakeToken { hash, role: Role::Client, ttl_s: 3600, uses: 1, purpose };
+    cluster.request(create).await.unwrap();
+    let list = || ClusterRequest::Credentials(CredentialRequest::ListTokens(Added(())));
+    let before = cluster.request(list()).await.unwrap();
+    assert!(matches!(&before, ClusterReply::Tokens(Added(tokens)) if tokens.len() == 1), "{before:?}");
+    let backup = back_up(&cluster, async || {}).await;
+    restore(&mut cluster, &backup).await;
+    assert_eq!(cluster.request(list()).await, Ok(ClusterReply::Tokens(Added(Vec::new()))));
+}
