@@ -4,6 +4,7 @@
 //! 2. A temporary failure is retried, a final one blocks nothing, and a message that was accepted is not sent again
 //!    (`only_a_temporary_failure_is_retried`).
 //! 3. A message is in the spool until it is sent or dropped, so the next dashboard sends it (`waiting_messages_outlast_a_restart`).
+//! 4. A new destination first gets the active alerts (`a_new_destination_gets_the_active_alerts`).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::mpsc::{SyncSender, sync_channel};
@@ -122,37 +123,49 @@ pub(super) struct Outbox {
     spool: Option<Spool>,
     /// The highest number in the spool.
     last_number: u64,
+    /// The destinations that have been told of the active alerts.
+    informed: Vec<Destination>,
 }
 
 impl Outbox {
     /// Queues the messages that an earlier dashboard has left.
     pub fn resume(spool: Spool, rules: &Rules) -> Outbox {
         let mut outbox = Outbox { spool: Some(spool.clone()), ..Outbox::default() };
-        outbox.apply(rules);
+        outbox.apply(rules, || None);
         for (number, (to, message)) in spool.load::<(Destination, Message)>() {
+            // The rules have changed while no dashboard ran, so any destination may be new.
+            if !outbox.informed.contains(&to) {
+                outbox.informed.clear();
+            }
             outbox.last_number = number;
             outbox.enqueue(&spool, &to, Arc::new(message));
         }
         outbox
     }
 
-    /// Applies the rules, also to the messages that wait, and queues a message for each destination.
-    pub fn send(&mut self, rules: &Rules, message: Option<Message>) {
-        self.apply(rules);
+    /// Queues a message for some destinations of the rules in force.
+    pub fn send(&mut self, destinations: Vec<(Destination, String)>, message: Option<Message>) {
         let Some((spool, message)) = self.spool.clone().zip(message.map(Arc::new)) else { return };
-        for (to, _) in Destination::all(rules) {
+        for (to, _) in destinations {
             self.last_number += 1;
             spool.put(self.last_number, &(&to, &*message));
             self.enqueue(&spool, &to, message.clone());
         }
     }
 
-    fn apply(&mut self, rules: &Rules) {
+    /// Applies the rules, also to the messages that wait. New destinations get the message `active`.
+    pub fn apply(&mut self, rules: &Rules, active: impl FnOnce() -> Option<Message>) {
         let (names, mut shared) = (BTreeMap::from_iter(Destination::all(rules)), lock(&self.shared));
         shared.retried.retain(|destination, _| names.contains_key(destination));
         shared.dropped.retain(|failed| now_s().abs_diff(failed.since_s) < DROPPED_SHOWN_S);
         self.queues.retain(|destination, _| names.contains_key(destination));
+        let informed = std::mem::replace(&mut self.informed, names.keys().cloned().collect());
+        let new = Vec::from_iter(names.clone().into_iter().filter(|(to, _)| !informed.contains(to)));
         (shared.mail, shared.names) = (rules.mail.clone(), names);
+        drop(shared);
+        if !new.is_empty() {
+            self.send(new, active());
+        }
     }
 
     /// Queues the message that has the last number.
@@ -252,7 +265,7 @@ mod tests {
         let rules = Rules::parse(&format!("commands = ['{line}']"), "alerts.toml".as_ref()).unwrap();
         let mut outbox = Outbox::resume(Spool(dir.path().join("unsent")), &rules);
         for subject in ["a", "b", "c"] {
-            outbox.send(&rules, Some(message(subject)));
+            outbox.send(Destination::all(&rules), Some(message(subject)));
         }
         let tries = || std::fs::read_to_string(dir.path().join("tries")).unwrap_or_default();
         until(|| tries().lines().count() >= 4);
@@ -262,6 +275,27 @@ mod tests {
             matches!(&failures[..], [Failed { subject, is_retried: false, .. }] if subject == "a"),
             "{failures:?}"
         );
+    }
+
+    #[test]
+    fn a_new_destination_gets_the_active_alerts() {
+        let dir = tempfile::tempdir().unwrap();
+        let spool = Spool(dir.path().join("unsent"));
+        let rules =
+            |lines: &str| Rules::parse(&format!("commands = [{lines}]"), "alerts.toml".as_ref()).unwrap();
+        let active = || Some(message("active"));
+        let waiting_for = |line: &str| {
+            let (to, _) = Destination::all(&rules(line)).remove(0);
+            spool.load::<(Destination, Message)>().iter().filter(|(_, stored)| stored.0 == to).count()
+        };
+        let [old, added, later] = ["'exit 75'", "'exit  75'", "'exit   75'"];
+        let mut outbox = Outbox::resume(spool.clone(), &rules(old));
+        for lines in [old, &format!("{old}, {added}"), &format!("{old}, {added}")] {
+            outbox.apply(&rules(lines), active);
+        }
+        assert_eq!([old, added].map(waiting_for), [0, 1]);
+        Outbox::resume(spool.clone(), &rules(later)).apply(&rules(later), active);
+        assert_eq!(waiting_for(later), 1);
     }
 
     #[test]
@@ -280,8 +314,8 @@ mod tests {
         );
         let before = rules("missing", &others);
         let mut first = Outbox::resume(spool.clone(), &before);
-        first.send(&before, Some(message("began")));
-        first.send(&before, Some(message("ended")));
+        first.send(Destination::all(&before), Some(message("began")));
+        first.send(Destination::all(&before), Some(message("ended")));
         let destinations = Vec::from_iter(Destination::all(&before).into_iter().map(|(to, _)| to));
         let kept = Vec::from_iter(stored().into_iter().map(|(_, (to, _))| to));
         assert_eq!(kept, [destinations.clone(), destinations].concat());
@@ -289,7 +323,7 @@ mod tests {
         // The messages for the destinations that the rules no longer have are removed.
         files::publish(&dir.path().join("mailer"), b"#!/bin/sh\ngrep ^Subject >>$0.sent\n", 0o755).unwrap();
         let after = rules("mailer", "");
-        Outbox::resume(spool.clone(), &after).send(&after, Some(message("new")));
+        Outbox::resume(spool.clone(), &after).send(Destination::all(&after), Some(message("new")));
         until(|| std::fs::read_dir(&spool.0).unwrap().next().is_none());
         let sent = std::fs::read_to_string(dir.path().join("mailer.sent")).unwrap();
         assert_eq!(sent, "Subject: began\nSubject: ended\nSubject: new\n");

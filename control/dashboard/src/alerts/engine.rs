@@ -79,6 +79,12 @@ impl Examined {
 }
 
 impl Engine {
+    /// The beginnings of the active alerts that a message has announced.
+    pub(super) fn announced(&self) -> Vec<Notice> {
+        let announced = self.active.values().filter(|alert| alert.announced.is_some());
+        announced.map(|alert| Notice { alert: alert.clone(), ended_s: None }).collect()
+    }
+
     /// Takes out the alerts of some kinds, both active and ended ones.
     pub(super) fn split_off(&mut self, kinds: &[Kind]) -> Engine {
         let is_meant = |alert: &Alert| kinds.contains(&alert.finding.kind);

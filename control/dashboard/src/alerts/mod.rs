@@ -18,6 +18,7 @@ use crate::observation::Observer;
 use crate::remedy::Installation;
 use crate::rules::Rules;
 use delivery::Outbox;
+use destination::Destination;
 use directory::{Delivery, Directory, State};
 use engine::Engine;
 use message::Message;
@@ -112,13 +113,14 @@ impl Watcher {
                     .map(|error| error.to_string()),
             );
         }
+        self.outbox.apply(&board.rules, || Message::of(&board.engine.announced()));
         let seen = observer.observe();
         let notices = board.engine.step(&seen, &board.rules, &board.silences, now_s);
         for notice in &notices {
             tracing::info!(alert = notice.alert.finding.id(), "{}", message::headline(notice));
         }
         // The message is stored before the state, so a crash between the two repeats it and does not lose it.
-        self.outbox.send(&board.rules, Message::of(&notices));
+        self.outbox.send(Destination::all(&board.rules), Message::of(&notices));
         let ids = Vec::from_iter(board.engine.active.keys().cloned());
         let is_due =
             !notices.is_empty() || ids != self.saved.1 || now_s.abs_diff(self.saved.0) >= SAVE_EVERY_S;
