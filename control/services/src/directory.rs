@@ -108,6 +108,14 @@ impl fmt::Display for State {
 /// Stands for the revision in an entry's name, by which any user could test guesses of a password.
 pub(crate) const HIDDEN_REVISION: u32 = 0;
 
+/// Takes the access of other users from a file, if it exists.
+pub(crate) fn close(path: &Path) -> Result<()> {
+    if disk::optional(Access::of(path))?.is_some_and(|access| !access.is_closed_to_others()) {
+        std::fs::set_permissions(path, Permissions::from_mode(0o600)).at("set the mode of", path)?;
+    }
+    Ok(())
+}
+
 /// A name in `instances/`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Entry {
@@ -251,10 +259,7 @@ impl Files {
         }
         let failures = self.orders()?.failed.into_iter().map(|host| self.failure(&host));
         for path in [self.file(), self.dir().join(ACCEPTED)].into_iter().chain(failures) {
-            if disk::optional(Access::of(&path))?.is_some_and(|access| !access.is_closed_to_others()) {
-                std::fs::set_permissions(&path, Permissions::from_mode(0o600))
-                    .at("set the mode of", &path)?;
-            }
+            close(&path)?;
         }
         self.make_directories()?;
         self.update(OUTLINE, &spec.outline(), 0o644)

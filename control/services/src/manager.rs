@@ -82,6 +82,10 @@ impl Supervisors {
                 },
                 Err(mistake) => (None, Some(mistake)),
             };
+            // A file with a mistake may have an environment too.
+            let close =
+                || Files::new(&self.layout, &name).map_or(Ok(()), |files| directory::close(&files.file()));
+            let closed = if mistake.is_some() { close() } else { Ok(()) };
             if let Some(mistake) = mistake {
                 let effect = if valid.is_some() {
                     "the last valid definition stays in force"
@@ -92,9 +96,8 @@ impl Supervisors {
                 warn_once.warn(effect, &mistake);
                 mistakes.insert(name.clone(), warn_once);
             }
-            if let Some(Valid { spec, .. }) = &valid
-                && let Err(error) = Files::new(&self.layout, &name)?.conceal(spec)
-            {
+            let conceal = |valid: &Valid| Files::new(&self.layout, &name)?.conceal(&valid.spec);
+            if let Err(error) = closed.and(valid.as_ref().map_or(Ok(()), conceal)) {
                 mistakes
                     .entry(name.clone())
                     .or_default()

@@ -76,6 +76,8 @@ const SERVICE: &str = r#"
 cd /root; printf '%s\n' 'command = "printenv A; exec sleep 900"' '[environment]' 'A = "SECRET-service"' >PUBLIC-service.toml
 brickyard service add PUBLIC-service.toml
 sed -i s/SECRET-service/SECRET-service-replaced/ PUBLIC-service.toml; brickyard service add --replace PUBLIC-service.toml
+typo=/mnt/brickyard/.cluster/services/typo.toml; printf '%s\n' '[enviroment]' 'A = SECRET-mistyped-service' >$typo
+until [ $(stat -c %a $typo) = 600 ]; do sleep 0.1; done
 "#;
 
 const HER_COPIES: &str = "
