@@ -40,6 +40,8 @@ pub struct RestoreReport {
     pub failed: u64,
     /// Restored files that had no checksum in the backup.
     pub unchecked: u64,
+    /// The copies of the first of them.
+    pub first_unchecked: Vec<PathBuf>,
 }
 
 /// The versions of a backup, oldest first. It takes no lock.
@@ -86,10 +88,10 @@ pub fn restore(options: &RestoreOptions, monitor: &mut dyn Monitor) -> Result<Re
             target.display()
         );
     }
-    let Counts { restored, failed, unchecked } =
+    let Counts { restored, failed, unchecked, first_unchecked } =
         writer::write(&view, &top, settings.as_ref(), &parent, name, monitor)
             .with_context(|| format!("cannot restore to {}", target.display()))?;
-    Ok(RestoreReport { version, restored, failed, unchecked })
+    Ok(RestoreReport { version, restored, failed, unchecked, first_unchecked })
 }
 
 fn relative(path: &Path) -> Result<PathBuf> {

@@ -22,6 +22,8 @@ use crate::settings::Settings;
 const IN_USE: &str = "it exists, and a restore overwrites nothing; give a new path";
 /// The most files that stay open for their `fsync`. A mount writes their data meanwhile, and commits it together.
 const MAX_UNSYNCED: usize = 128;
+/// The most files without a checksum that are named. In a backup of an older release, no file has one.
+const MAX_NAMED: usize = 20;
 
 /// The numbers in a [`RestoreReport`](super::RestoreReport).
 #[derive(Default)]
@@ -29,6 +31,7 @@ pub(super) struct Counts {
     pub restored: u64,
     pub failed: u64,
     pub unchecked: u64,
+    pub first_unchecked: Vec<PathBuf>,
 }
 
 /// Writes `top` as `name` in `parent`.
@@ -85,6 +88,9 @@ fn copy_content(stored: &Node, directory: &Node, name: &OsStr, counts: &mut Coun
         Ok(())
     })?;
     counts.unchecked += u64::from(expected.is_none());
+    if expected.is_none() && counts.first_unchecked.len() < MAX_NAMED {
+        counts.first_unchecked.push(stored.real_path()?);
+    }
     Ok(copy)
 }
 

@@ -129,7 +129,8 @@ fn copies_of_earlier_releases_gain_checksums() -> Result<()> {
 
     fixture.journal.write(&fixture.path("changed"), "new")?;
     assert_eq!(fixture.backup()?.copied, 1);
-    assert_eq!(try_restore(&fixture, "incremental", None)?.0.unchecked, 2);
+    let report = try_restore(&fixture, "incremental", None)?.0;
+    assert_eq!((report.unchecked, report.first_unchecked.len()), (2, 2));
 
     decay(&current(&fixture, "decayed"), flip)?;
     fixture.options.full = true;

@@ -215,6 +215,9 @@ pub fn run_restore(options: &RestoreOptions) -> Result<ExitCode> {
     let top = Path::new("");
     let mut messages = Messages { top, real_top: top, snapshot_vms: false, settings: &options.settings };
     let report = backup::restore(&request, &mut messages)?;
+    for path in &report.first_unchecked {
+        messages.say(path, "it has no checksum, so it is restored unchecked");
+    }
     if options.json {
         println!(
             "{}",
