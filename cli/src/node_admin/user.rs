@@ -96,8 +96,9 @@ fn add(
 }
 
 fn warn_of_clashes(site: &Site, accounts: &[Account]) -> Result<()> {
-    for clash in Hosts::reported(site)?.clashes(accounts) {
-        eprintln!("brickyard: warning: {}", plain(&clash.to_string()));
+    let hosts = Hosts::reported(site)?;
+    for clash in hosts.clashes(accounts).iter().map(ToString::to_string).chain(hosts.shared_uids()) {
+        eprintln!("brickyard: warning: {}", plain(&clash));
     }
     Ok(())
 }

@@ -236,6 +236,25 @@ impl Hosts {
         accounts.iter().flat_map(|one| self.0.iter().filter_map(move |host| on_host(one, host))).collect()
     }
 
+    /// One clause for each uid that belongs to different local users on two hosts.
+    #[must_use]
+    pub fn shared_uids(&self) -> Vec<String> {
+        let mut holders = BTreeMap::<u32, BTreeMap<&str, &str>>::new();
+        for (host, ids) in &self.0 {
+            // Of a host's names for one uid, the last counts.
+            let names = BTreeMap::from_iter(ids.users.iter().map(|(name, uid)| (*uid, name)));
+            for (uid, name) in names.range(NUMBERS) {
+                holders.entry(*uid).or_default().entry(name).or_insert(host);
+            }
+        }
+        let clause = |(uid, holders): (u32, BTreeMap<&str, &str>)| {
+            let each = Vec::from_iter(holders.iter().map(|(name, host)| format!("{name} on {host}")));
+            let list = each.join(" and ");
+            (each.len() > 1).then(|| format!("{list} have the uid {uid}, and so own each other's files"))
+        };
+        holders.into_iter().filter_map(clause).collect()
+    }
+
     /// Refuses accounts whose ids or names are somebody else's on a host. An account's own older range does not count, because
     /// it may hold data.
     ///
@@ -300,6 +319,14 @@ pub(crate) mod tests {
             ann[0].removed = true;
             assert_eq!(hosts(&ann, &[files]).admit(&ann).is_err(), also_if_removed, "{files:?}");
         }
+    }
+
+    #[test]
+    fn two_local_users_with_one_uid_are_found() {
+        let first = ["lou:x:2003:1\nsame:x:2004:1\nalias:x:2004:1\nmail:x:8:8", "", ""];
+        let second = ["max:x:2003:1\nsame:x:2004:1\nnews:x:8:8", "", ""];
+        let found = hosts(&[], &[first, second, first]).shared_uids();
+        assert_eq!(found, ["lou on h1 and max on h2 have the uid 2003, and so own each other's files"]);
     }
 
     #[test]

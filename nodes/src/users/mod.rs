@@ -168,7 +168,7 @@ fn choose_uid(
         })?,
     };
     ensure!(
-        uid >= NUMBERS.start && ![65534, 65535, u32::MAX].contains(&uid),
+        uid >= NUMBERS.start && ![files::users::QEMU_NUMBER, 65534, 65535, u32::MAX].contains(&uid),
         "the uid {uid} is a system account's"
     );
     let here = User::from_uid(Uid::from_raw(uid))?.map(|user| user.name);
