@@ -65,10 +65,8 @@ fn ask_for_token() -> Result<String> {
     if stdin().is_terminal() {
         eprint!("Token: ");
     }
-    let mut line = String::new();
-    stdin().read_line(&mut line).context("cannot read the token")?;
-    ensure!(!line.trim().is_empty(), "{NEEDS_TOKEN}");
-    Ok(line)
+    let first = stdin().lines().find(|line| !line.as_ref().is_ok_and(|line| line.trim().is_empty()));
+    first.context(NEEDS_TOKEN)?.context("cannot read the token")
 }
 
 /// It hides the token.
@@ -100,7 +98,8 @@ pub fn setup(options: &Options) -> Result<ExitCode> {
     if let Some(cluster) = present.cluster.filter(|_| !is_first) {
         bail!(
             "this host has joined the cluster {cluster}: `brickyard join` completes it or adds a --disk, and \
-             `brickyard leave` takes it out"
+             `brickyard leave` takes it out. If it has lost the only namespace server, run `brickyard namespace restore` \
+             on the directory namespace-backups of a data disk"
         );
     }
     run(options, present, Origin { is_first: true, invitation: None })
