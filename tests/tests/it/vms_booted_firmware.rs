@@ -101,7 +101,7 @@ fn a_uefi_only_disk_boots_and_migrates_to_a_host_without_ovmf() -> Result<()> {
           qemu-img convert -O vmdk raw vendor.vmdk; xz -0 vendor.vmdk; xorriso -as mkisofs -o tools.iso guest.s
           brickyard image import vendor.vmdk.xz --name vendor-1",
     )?;
-    ensure!(imported.contains("imported, qcow2") && imported.ends_with("UEFI"), "{imported}");
+    ensure!(imported.contains("imported, qcow2") && imported.contains(", UEFI, "), "{imported}");
     let run = "brickyard vm run vendor --name a --memory 128M --cdrom tools.iso --host";
     here.until(&format!("cat {ROOT}/status/node1"), "\"has_uefi\":false")?;
     ensure!(here.refusal(&format!("{run} node1"))?.contains("ovmf"));
