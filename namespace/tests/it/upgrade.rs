@@ -61,10 +61,17 @@ impl RaftCluster {
 
     /// Sends a request to an upgraded leader.
     async fn upgrade(&self, request: UpgradeRequest) -> Versions {
+        let is_new_leader = |entry: &ProcessVersion| {
+            matches!(entry.process, Process::Namespace { leads: true, .. }) && entry.version == Some(NEW)
+        };
         until("an upgraded server leads", async || {
             match self.admin.cluster(ClusterRequest::Upgrade(Added(request))).await {
-                Ok(ClusterReply::Versions(Added(versions))) => return Some(versions),
-                reply => assert_eq!(reply, Err(Status::Malformed)),
+                Ok(ClusterReply::Versions(Added(versions)))
+                    if versions.processes.iter().any(is_new_leader) =>
+                {
+                    return Some(versions);
+                }
+                reply => assert!(matches!(reply, Ok(ClusterReply::Versions(_))), "{reply:?}"),
             }
             // A transfer that fails is repeated in the next round.
             let _ = self.admin.cluster(ClusterRequest::TransferLeadership { id: Self::id_of(0) }).await;

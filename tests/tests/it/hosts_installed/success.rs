@@ -39,14 +39,16 @@ fn codes(hosts: &mut Fresh) -> Result<String> {
 fn a_job_succeeds_only_when_its_files_are_stored() -> Result<()> {
     let mut hosts = Fresh::installed(1, 1)?;
     start_jobs(&mut hosts)?;
-    hosts.sh("server1", "systemctl stop brickyard-brick@disk1")?;
-    hosts.sh("node1", "touch /tmp/go")?;
+    // The master needs the brick too, so only the jobs' host loses it.
+    let block = "nft 'add table ip cut; add chain ip cut out { type filter hook output priority 0; }'
+                 nft add rule ip cut out tcp dport 7100 drop; nft add rule ip cut out udp dport 7100 drop";
+    hosts.sh("node1", &format!("{block}; touch /tmp/go"))?;
     hosts.until("node1", "wc -l </tmp/ended", "4")?;
-    // A later job that needs no brick ends first.
+    // A later job on the server ends first.
     hosts.sh_as("server1", "ann", "qsub -sync y -q all.q@server1 -j y -o /dev/null -b y true")?;
     same(&hosts.sh("server1", "ls /tmp/codes")?, "")?;
 
-    hosts.sh("server1", "systemctl start brickyard-brick@disk1")?;
+    hosts.sh("node1", "nft delete table ip cut")?;
     same(&codes(&mut hosts)?, "0 0 0 0")?;
     hosts.power_off("node1")?;
     let check = "for name in batch slurm remote step; do seq 50000 | cmp - $name; done";
