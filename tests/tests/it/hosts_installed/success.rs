@@ -43,6 +43,7 @@ fn a_job_succeeds_only_when_its_files_are_stored() -> Result<()> {
     let block = "nft 'add table ip cut; add chain ip cut out { type filter hook output priority 0; }'
                  nft add rule ip cut out tcp dport 7100 drop; nft add rule ip cut out udp dport 7100 drop";
     hosts.sh("node1", &format!("{block}; touch /tmp/go"))?;
+    // A `close` gives up after a minute. The scripts ignore that, and the mount keeps their data.
     hosts.until("node1", "wc -l </tmp/ended", "4")?;
     // A later job on the server ends first.
     hosts.sh_as("server1", "ann", "qsub -sync y -q all.q@server1 -j y -o /dev/null -b y true")?;
