@@ -40,7 +40,7 @@ pub struct RestoreReport {
     pub failed: u64,
     /// Restored files that had no checksum in the backup.
     pub unchecked: u64,
-    /// The copies of the first of them.
+    /// The paths in the backup of the first few files without a checksum.
     pub first_unchecked: Vec<PathBuf>,
 }
 

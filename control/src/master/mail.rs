@@ -141,7 +141,8 @@ mod tests {
 
     /// The subjects for an array whose tasks run two at a time and end with these statuses.
     fn subjects(mails_each_task: bool, statuses: [i32; 3]) -> Vec<String> {
-        let (mut bench, mut written) = (Bench::with_hosts(&[], &[("n", 2)]), Vec::new());
+        let mut bench = Bench::with_hosts(&[], &[("n", 2)]);
+        let mut written = Vec::new();
         let mut new = new_job(1, TaskRange::new(0, 2, 1));
         new.slurm = Some(Box::new(SlurmJob { mails_each_task, ..SlurmJob::default() }));
         new.notes.mail_at = "be".into();

@@ -123,7 +123,8 @@ impl Outbox {
             Some(running) => running,
             none => {
                 let (sender, batches) = mpsc::channel();
-                let (shared, host) = (self.shared.clone(), host.to_owned());
+                let shared = self.shared.clone();
+                let host = host.to_owned();
                 let run = move || post(&batches, &shared, &host);
                 none.insert((sender, std::thread::Builder::new().name("mail".into()).spawn(run)?))
             }
@@ -172,7 +173,8 @@ fn attempt(
 /// Sends the messages until the master drops its end. New ones go first.
 fn post(batches: &Receiver<Batch>, shared: &Shared, host: &str) {
     // By the time of the next try, and that of the first.
-    let (mut waiting, mut warn_once) = (BTreeMap::<(Instant, Instant), Batch>::new(), WarnOnce::default());
+    let mut waiting = BTreeMap::<(Instant, Instant), Batch>::new();
+    let mut warn_once = WarnOnce::default();
     loop {
         let due =
             waiting.first_key_value().map(|((due, _), _)| due.saturating_duration_since(Instant::now()));

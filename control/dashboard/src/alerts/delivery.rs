@@ -186,7 +186,9 @@ impl Outbox {
     fn queue(&mut self, spool: &Spool, destination: &Destination) -> Result<&SyncSender<Waiting>, String> {
         if !self.queues.contains_key(destination) {
             let (queue, messages) = sync_channel::<Waiting>(BACKLOG);
-            let (to, shared, spool) = (destination.clone(), self.shared.clone(), spool.clone());
+            let to = destination.clone();
+            let shared = self.shared.clone();
+            let spool = spool.clone();
             let run = move || {
                 for waiting in messages {
                     deliver(&to, &waiting, &shared);

@@ -168,7 +168,9 @@ impl Step {
         // Only a name with `%u` needs the user database, which may be slow.
         let has_files = args.files.iter().any(Option::is_some);
         let user = if has_files { files::users::me()?.name } else { String::new() };
-        let (umask, mut parts, mut tasks) = (crate::submit::umask(), Vec::new(), BTreeMap::new());
+        let umask = crate::submit::umask();
+        let mut parts = Vec::new();
+        let mut tasks = BTreeMap::new();
         for (node, (own, HostRanks { name: host, ranks })) in
             admitted.parts.iter().zip(&mpi.hosts).enumerate()
         {
