@@ -24,7 +24,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::process::ExitCode;
 
-use cli::roles::{Launch, mount};
+use cli::launch::{Launch, mount};
 use cli::term::errors;
 use cli::term::logging::LogOptions;
 
@@ -49,7 +49,7 @@ fn launch(command: Launch, log: &LogOptions) -> anyhow::Result<ExitCode> {
         Launch::Init(options) => roles::namespace_server::init(&options),
         Launch::Namespace(options) => roles::namespace_server::run(&options),
         Launch::NamespaceAdd(options) => roles::namespace_server::add(&options),
-        Launch::NamespaceMove(options) => roles::namespace_server::moving::run(&options),
+        Launch::NamespaceMove(options) => roles::namespace_server::move_to(&options),
         Launch::Brick(options) => roles::brick::run(options),
         Launch::Master(options) => roles::master::run(options),
         Launch::Agent(options) => roles::agent::run(options, log),
@@ -86,7 +86,7 @@ fn main() -> ExitCode {
         return roles::mount::main(args.split_off(2));
     }
     if args.get(1).is_some_and(|a| a == "shepherd") {
-        return control::shepherd::main(args.split_off(2));
+        return scheduler::shepherd::main(args.split_off(2));
     }
     if args.get(1).is_some_and(|a| a == commands::drmaa::NAME) {
         return commands::drmaa::main(args.split_off(2));

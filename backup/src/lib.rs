@@ -19,9 +19,9 @@
 //!
 //! `docs/admin/backup.md` describes the format and the limits.
 
-mod encoding;
-mod fs;
+mod checksum;
 mod journal;
+mod label;
 pub mod mirror;
 mod monitor;
 mod repository;
@@ -30,10 +30,9 @@ mod run;
 mod settings;
 mod volume;
 
-pub use fs::Node;
 pub use journal::{Action, Event, EventKind, Journal};
 pub use monitor::Monitor;
 pub use repository::Version;
-pub use restore::{RestoreOptions, RestoreReport, restore, versions};
+pub use restore::{RestoreOptions, RestoreReport, Treatment, restore, restore_into, versions};
 pub use run::{BackupOptions, BackupReport, NoSnapshot, ScanReason, backup, backup_snapshot};
 pub use volume::{Change, Diff, Snapshot, Volume};

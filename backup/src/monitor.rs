@@ -5,7 +5,7 @@ use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::path::Path;
 
-use crate::Node;
+use trees::Node;
 
 /// Receives the problems that do not end a run. Paths are relative to the top of the tree.
 pub trait Monitor {

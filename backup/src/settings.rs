@@ -18,18 +18,16 @@ use anyhow::{Context, Result, ensure};
 use rustix::fs::{self, XattrFlags};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
+use trees::workspace::TRASH_RULE_XATTR;
+use trees::{Bytes, MAX_XATTR_BYTES, Node};
 
 use crate::Monitor;
-use crate::encoding::Bytes;
-use crate::fs::{MAX_XATTR_BYTES, Node};
 
 const FORMAT: u32 = 1;
 const TEMPORARY: &str = "settings-new";
 /// With an inode number appended, it lists the settings of the whole cluster from that directory on.
 const LIST_XATTR: &str = "user.brickyard.settings.";
 const QUOTA_XATTR: &str = "user.brickyard.quota";
-/// The trash rule of a directory (`docs/user/trash.md`).
-pub(crate) const TRASH_RULE_XATTR: &str = "user.brickyard.trash";
 /// The errors of a path that leads into a user's or a dead mount, or through a directory that was just removed.
 const OUTSIDE_TREE: [ErrorKind; 3] =
     [ErrorKind::PermissionDenied, ErrorKind::NotConnected, ErrorKind::StaleNetworkFileHandle];

@@ -9,8 +9,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-
-use crate::fs::Node;
+use trees::Node;
 
 /// The bytes of a file whose changes one request asks for at first.
 const WINDOW_BYTES: u64 = 4 << 30;

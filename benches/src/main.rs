@@ -1,121 +1,63 @@
-//! `brickyard-bench`: the mount beside the local disk, in one run, as a table.
+//! `brickyard-bench` measures the figures of `docs/performance.md` and `docs/scheduler-performance.md`.
+//!
+//! Each [`Part`] is a subcommand with a module of its name. The parts share [`args`], [`cluster`], [`data`], [`measure`] and
+//! [`python`].
 
-use std::path::{Path, PathBuf};
+mod args;
+mod classes;
+mod cluster;
+mod data;
+mod growth;
+mod leases;
+mod measure;
+mod peers;
+mod python;
+mod scheduler;
+mod snapshots;
+mod turns;
+
 use std::process::ExitCode;
 
-use anyhow::{Context, Result, bail, ensure};
-use brickyard_benches::measure::{Scale, Workload, compare};
-use brickyard_benches::metadata::Metadata;
-use brickyard_benches::model_cluster::ModelCluster;
-use brickyard_benches::side::{Side, ensure_apart};
-use brickyard_benches::{cold, fio, report, sequential, tree};
-use brickyard_tests::hardware::Hardware;
+use anyhow::Result;
 use brickyard_tests::janitor;
 use clap::Parser;
 
-/// Measures a mounted filesystem beside the local disk, in turns, and prints a table
-///
-/// Each figure is the median of the repetitions. The large file is timed until it is on the disk; what is
-/// called cold is read after the kernel's caches were dropped, which needs root.
-///
-/// With model hardware in place of --mount and --local, it starts a cluster of the program in BRICKYARD_BIN.
+/// The codec and the planner run in this process, so they are measured with the allocator of `brickyard`.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// Measures the figures of Brickyard's manual. `./dev bench` builds this program and installs what each part needs
 #[derive(Debug, Parser)]
 #[command(name = "brickyard-bench", version)]
-struct Options {
-    /// Directory on the mount to measure in
-    #[arg(long, value_name = "DIR")]
-    mount: Option<PathBuf>,
-    /// Directory on the local disk to compare with; best on the disk the mount's data lies on
-    #[arg(long, value_name = "DIR")]
-    local: Option<PathBuf>,
-    /// Seconds instead of minutes: shows that it works, not how fast it is
-    #[arg(long)]
-    quick: bool,
-    /// Repetitions of everything [default: 3, or 1 with --quick]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=99))]
-    repetitions: Option<u8>,
-    /// Names that each thread makes [default: 1000, or 100 with --quick]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
-    names: Option<u32>,
-    /// Only workloads whose name contains this
-    #[arg(long, value_name = "TEXT")]
-    only: Option<String>,
-    /// Also write every figure to this file, as JSON
-    #[arg(long, value_name = "FILE")]
-    json: Option<PathBuf>,
-    #[command(flatten)]
-    hardware: Hardware,
+enum Part {
+    Peers(peers::Options),
+    Leases(leases::Options),
+    Growth(growth::Options),
+    Turns(turns::Options),
+    Snapshots(snapshots::Options),
+    Classes(classes::Options),
+    Scheduler(scheduler::Options),
 }
 
-fn main() -> ExitCode {
-    janitor::main("brickyard-bench", || run(&Options::parse()))
-}
-
-fn run(options: &Options) -> Result<()> {
-    match (&options.mount, &options.local) {
-        (Some(mount), Some(local)) if options.hardware == Hardware::default() => {
-            measure(options, mount, local)
+impl Part {
+    fn run(&self) -> Result<()> {
+        match self {
+            Part::Peers(options) => peers::run(options),
+            Part::Leases(options) => leases::run(options),
+            Part::Growth(options) => growth::run(options),
+            Part::Turns(options) => turns::run(options),
+            Part::Snapshots(options) => snapshots::run(options),
+            Part::Classes(options) => classes::run(options),
+            Part::Scheduler(options) => scheduler::run(options),
         }
-        (None, None) if options.hardware.has_models() => {
-            let cluster = ModelCluster::start(options.hardware)?;
-            measure(options, cluster.mount(), cluster.local())?;
-            cluster.stop()
-        }
-        _ => bail!("give either --mount and --local, or model hardware such as --hard-disks"),
     }
 }
 
-fn measure(options: &Options, mount: &Path, local: &Path) -> Result<()> {
-    let mut scale = if options.quick { Scale::QUICK } else { Scale::FULL };
-    if let Some(repetitions) = options.repetitions {
-        scale.repetitions = usize::from(repetitions);
+fn main() -> Result<ExitCode> {
+    match Part::try_parse() {
+        // The scheduler's part also runs in a PID namespace, where a janitor would take other tests' clusters for abandoned.
+        Ok(part @ Part::Scheduler(_)) => part.run().map(|()| ExitCode::SUCCESS),
+        // The janitor is this program without arguments, so only the attended process may reject the command line.
+        _ => Ok(janitor::main("brickyard-bench", || Part::parse().run())),
     }
-    if let Some(names) = options.names {
-        scale.names = names as usize;
-    }
-    let workloads = chosen(options.only.as_deref())?;
-    ensure_apart(mount, local)?;
-    fio::need_fio()?;
-    cold::drop_caches()?;
-    // Before minutes are spent: can the results be written?
-    if let Some(path) = &options.json {
-        std::fs::write(path, "").with_context(|| format!("cannot write --json {}", path.display()))?;
-    }
-    // The large file, the one for random access and the tree are there one after another.
-    let need_bytes = (scale.file_mib << 20) * 2;
-    let mount = Side::new("mount", mount, need_bytes)?;
-    let local = Side::new("local", local, need_bytes)?;
-    let mut rows = Vec::new();
-    for workload in &workloads {
-        if let Some((name, _)) = workload.rows().first() {
-            eprintln!("measuring: {name} ...");
-        }
-        rows.extend(compare(workload.as_ref(), &mount, &local, &scale)?);
-    }
-    println!(
-        "\nmedians of {} repetitions, both sides in turns; more is better in the last column\n",
-        scale.repetitions
-    );
-    print!("{}", report::table(&rows));
-    if let Some(path) = &options.json {
-        let text = format!("{:#}\n", report::as_json(&rows, &scale));
-        std::fs::write(path, text).with_context(|| format!("cannot write --json {}", path.display()))?;
-    }
-    Ok(())
-}
-
-/// All workloads with a figure of that name.
-fn chosen(only: Option<&str>) -> Result<Vec<Box<dyn Workload>>> {
-    let mut workloads: Vec<Box<dyn Workload>> = vec![
-        Box::new(sequential::Sequential),
-        Box::new(fio::Random),
-        Box::new(Metadata { threads: 1 }),
-        Box::new(Metadata { threads: 4 }),
-        Box::new(tree::Tree),
-    ];
-    if let Some(only) = only {
-        workloads.retain(|workload| workload.rows().iter().any(|(name, _)| name.contains(only)));
-        ensure!(!workloads.is_empty(), "--only {only}: no workload has that in its name");
-    }
-    Ok(workloads)
 }

@@ -10,9 +10,6 @@ use brickyard_tests::Run;
 const VARIABLE: &str = "BRICKYARD_PYTHON";
 
 /// Packs the environment without its installers, and returns the path of the archive in `dir`.
-///
-/// # Errors
-/// There is no environment.
 pub fn pack(dir: &Path) -> Result<PathBuf> {
     let environment = std::env::var_os(VARIABLE)
         .with_context(|| format!("{VARIABLE} must name a Python environment with NumPy: use ./dev bench"))?;
@@ -31,9 +28,6 @@ pub fn import(environment: &Path) -> Command {
 }
 
 /// Fails unless the module came from that environment.
-///
-/// # Errors
-/// It came from elsewhere.
 pub fn check_import(output: &str, environment: &Path) -> Result<()> {
     ensure!(Path::new(output).starts_with(environment), "NumPy came from {output:?}, and not from the mount");
     Ok(())

@@ -1,33 +1,30 @@
-//! The benchmark program runs on a mount from end to end.
+//! The benchmark program runs on a cluster from end to end.
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use brickyard_tests::{Cluster, Options, Run, run};
+use anyhow::{Result, ensure};
+use brickyard_tests::Run;
+use brickyard_tests::cluster::binary;
 
-/// `brickyard-bench --quick` measures everything on both sides and leaves nothing behind.
+const PROGRAM: &str = env!("CARGO_BIN_EXE_brickyard-bench");
+
+/// The group prints a row for each system as it measures, and once more in the comparison.
 #[test]
 fn the_benchmark_measures_both_sides() -> Result<()> {
-    run::need(&[("fio", "fio")])?;
-    let program = env!("CARGO_BIN_EXE_brickyard-bench");
-    let cluster = Cluster::start(Options::default())?;
-    let local = cluster.workshop().dir("local")?;
-    let json = cluster.workshop().path().join("figures.json");
-    let run = Run::new(program).arg("--quick").arg("--mount").arg(cluster.mount()).arg("--local").arg(&local);
-    let done = run.arg("--json").arg(&json).limit(Duration::from_secs(300)).ok()?;
-    let figures: serde_json::Value = serde_json::from_slice(&std::fs::read(&json)?)?;
-    let rows = figures["rows"].as_array().context("no rows")?;
-    ensure!(rows.len() >= 20, "only {} figures", rows.len());
-    for row in rows {
-        let name = row["name"].as_str().context("a row without a name")?;
-        ensure!(done.text().contains(name), "{name} is not in the table");
-        ensure!(row["mount"]["median"].as_f64().is_some_and(|figure| figure > 0.0), "{name}: {row}");
-        ensure!(row["local"]["median"].as_f64().is_some_and(|figure| figure > 0.0), "{name}: {row}");
+    let run = Run::new(PROGRAM).args(["peers", "--quick", "--systems", "brickyard,local", "--only", "names"]);
+    let text = run.env("BRICKYARD_BIN", binary()?).limit(Duration::from_secs(300)).ok()?.text();
+    for row in ["create 4 KiB, 4 clients", "rmdir, 4 clients"] {
+        ensure!(text.matches(row).count() >= 3, "{row} lacks a figure:\n{text}");
     }
-    ensure!(std::fs::read_dir(&local)?.next().is_none(), "something was left in {}", local.display());
-    let same = Run::new(program).arg("--mount").arg(&local).arg("--local").arg(&local);
-    ensure!(!same.run()?.status.success(), "one directory was compared with itself");
-    eprintln!("{}", done.text());
-    cluster.check()?;
-    cluster.finish()
+    Ok(())
+}
+
+/// Each command line passes the janitor, which starts the program again without arguments.
+#[test]
+fn each_part_explains_its_options() -> Result<()> {
+    for part in ["peers", "leases", "growth", "turns", "snapshots", "classes", "scheduler"] {
+        let text = Run::new(PROGRAM).args([part, "--help"]).ok()?.text();
+        ensure!(text.contains(&format!("Usage: brickyard-bench {part}")), "{text}");
+    }
+    Ok(())
 }

@@ -1,9 +1,10 @@
 //! One incarnation of a brick. This module connects the parts, starts their loops and routes requests to them.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use store::state::conversion_log;
 use tokio::sync::watch;
 use wire::brick::{BrickCall, BrickReply, BrickRequest, Extent};
@@ -12,7 +13,7 @@ use wire::map::ClusterMap;
 use wire::meta::{BrickRegistration, BrickReport, DiskShare};
 use wire::net::{BoxFuture, Endpoint, Net, Role};
 use wire::status::Status;
-use wire::version::{Added, DISK_HEALTH, DISK_SHARES, LOAD};
+use wire::version::Added;
 
 use crate::cluster::grants::Admission;
 use crate::cluster::rules;
@@ -21,7 +22,6 @@ use crate::config::{Config, REFUSED_FOR, SILENT_FOR};
 use crate::disk::Disk;
 use crate::disk::gauges::{self, Gauges, Reading};
 use crate::metrics::Metrics;
-use crate::mutex::lock;
 use crate::read::{Reads, data, list, stale, version_query};
 use crate::repair::{Repair, blocks, defragment, drain, handoff, paths, recheck, scrub};
 use crate::resync::dirty_ranges::DirtyRangeLog;
@@ -83,7 +83,7 @@ impl Brick {
         let replies = Arc::new(Mutex::new(Replies::default()));
         let forget_replies = {
             let replies = replies.clone();
-            move |key| lock(&replies).forget(key)
+            move |key| replies.lock().forget(key)
         };
         let resync =
             Arc::new(Resync::new(needs(), config.copy_bytes_per_second, dirty_ranges, forget_replies));
@@ -130,7 +130,7 @@ impl Brick {
         let map = call.map;
         // Forwards and commits pass, because they complete work that was admitted.
         if matches!(call.request, R::Write { .. } | R::Read { .. } | R::ReadLayers(_)) {
-            disk.admit_new_work(|| cluster.map().version())?;
+            disk.admit_new_work()?;
         }
         let reply = match call.request {
             R::Write { chain, key, writer, answered_below, change, below, follows } => {
@@ -253,7 +253,12 @@ impl Brick {
         let failed = self.disk.store.failure().or_else(|| is_hung.then(|| silent(threads_stuck_for)));
         let scrub = self.repair.scrubber.report();
         let sync = self.resync.progress.report();
-        let mut report = BrickReport {
+        let share = self.disk.directory.as_ref().map(|directory| DiskShare {
+            filesystem: directory.held.filesystem(),
+            bricks: usage.sharers,
+            growable_bytes: usage.growable_bytes,
+        });
+        BrickReport {
             total_bytes: usage.used_bytes + usage.free_bytes,
             free_bytes: usage.free_bytes,
             disk_bytes: usage.disk_bytes,
@@ -271,25 +276,11 @@ impl Brick {
             scrub_total_bytes: if scrub.running { scrub.total_bytes } else { 0 },
             scrub_rounds: scrub.rounds,
             records: self.disk.store.records(),
-            ..BrickReport::default()
-        };
-        if self.cluster.map().version() >= DISK_HEALTH {
-            *report.service_time_us = u32::try_from(service_time.as_micros()).unwrap_or(u32::MAX);
-            *report.late_scrub_s = scrub::age_if_late(&self.repair).as_secs();
+            service_time_us: u32::try_from(service_time.as_micros()).unwrap_or(u32::MAX).into(),
+            late_scrub_s: scrub::age_if_late(&self.repair).as_secs().into(),
+            activity: activity.into(),
+            share: share.unwrap_or_default().into(),
         }
-        if self.cluster.map().version() >= LOAD {
-            *report.activity = activity;
-        }
-        if self.cluster.map().version() >= DISK_SHARES
-            && let Some(directory) = &self.disk.directory
-        {
-            *report.share = DiskShare {
-                filesystem: directory.held.filesystem(),
-                bricks: usage.sharers,
-                growable_bytes: usage.growable_bytes,
-            };
-        }
-        report
     }
 
     /// Why the brick cannot commit, unless it must stay in its chains anyway.

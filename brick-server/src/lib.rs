@@ -33,7 +33,6 @@ mod config;
 mod disk;
 mod error;
 mod metrics;
-mod mutex;
 mod opening;
 mod read;
 mod repair;
@@ -47,10 +46,11 @@ mod write;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use store::dir;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -66,7 +66,6 @@ pub use config::Config;
 pub use error::Error;
 use metrics::Metrics;
 pub use metrics::Snapshot;
-use mutex::lock;
 use opening::{Opening, Openings};
 use server::{BrickState, Server};
 pub use supervisor::Pauses;
@@ -181,7 +180,7 @@ async fn open_and_serve(configs: Vec<Config>, net: Net) -> Result<Started, Error
     for opening in slow {
         let config = opening.config.clone();
         let slow = Error::Slow { dir: config.dir.clone() };
-        lock(&running.supervised).openings.insert(config.brick, opening);
+        running.supervised.lock().openings.insert(config.brick, opening);
         refused.push((config, slow));
     }
     for (config, error) in &refused {
@@ -207,10 +206,12 @@ impl Running {
         if config.listen != self.listen || config.cluster != self.cluster {
             return Err(Error::Config);
         }
-        if lock(&self.supervised).stops.contains_key(&config.brick) {
+        if self.supervised.lock().stops.contains_key(&config.brick) {
             return Err(Error::Twice { brick: config.brick, dir: config.dir });
         }
-        let begun = lock(&self.supervised)
+        let begun = self
+            .supervised
+            .lock()
             .openings
             .remove(&config.brick)
             .filter(|begun| begun.config.dir == config.dir);
@@ -225,7 +226,7 @@ impl Running {
             Supervisor::new(config, self.net.clone(), self.serving.endpoint(), self.server.clone());
         let incarnation = supervisor.begin(incarnation)?;
         let (stop, stopped) = watch::channel(false);
-        let mut supervised = lock(&self.supervised);
+        let mut supervised = self.supervised.lock();
         supervised.metrics.push((supervisor.brick(), supervisor.metrics()));
         supervised.stops.insert(supervisor.brick(), stop);
         supervised.supervisors.spawn(supervisor.run(incarnation, stopped));
@@ -254,7 +255,7 @@ impl Running {
 
     /// The counters of each brick.
     pub fn metrics(&self) -> Vec<(BrickId, Snapshot)> {
-        lock(&self.supervised).metrics.iter().map(|(brick, metrics)| (*brick, metrics.snapshot())).collect()
+        self.supervised.lock().metrics.iter().map(|(brick, metrics)| (*brick, metrics.snapshot())).collect()
     }
 
     /// The counters of each open brick's store. They start at 0 when a brick is reopened.
@@ -276,7 +277,7 @@ impl Running {
 
     /// Permanently closes one brick and unlocks its directory. [`Running::stop`] returns any error from that.
     pub async fn close(&self, brick: BrickId) {
-        let stop = lock(&self.supervised).stops.remove(&brick);
+        let stop = self.supervised.lock().stops.remove(&brick);
         if let Some(stop) = stop {
             // The supervisor may have ended already.
             let _ = stop.send(true);
@@ -314,7 +315,7 @@ impl Running {
             }
         }
         self.serving.stop(patience).await;
-        let mut supervised = self.supervised.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let mut supervised = self.supervised.into_inner();
         for stop in supervised.stops.values() {
             // The supervisor may have ended already.
             let _ = stop.send(true);

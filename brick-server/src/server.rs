@@ -1,9 +1,10 @@
 //! Accepts requests for the bricks of one process, checks the caller's rights and passes them to their brick.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::RwLock;
 use tokio::time::timeout;
 use wire::brick::{BrickCall, BrickProtocol};
 use wire::id::BrickId;
@@ -46,17 +47,17 @@ impl Server {
 
     /// Sets how requests to a brick are answered.
     pub fn set_state(&self, brick: BrickId, state: BrickState) {
-        self.states.write().unwrap_or_else(PoisonError::into_inner).insert(brick, state);
+        self.states.write().insert(brick, state);
     }
 
     /// Forgets a brick. Requests to it get [`Status::WrongMember`].
     pub fn leave(&self, brick: BrickId) {
-        self.states.write().unwrap_or_else(PoisonError::into_inner).remove(&brick);
+        self.states.write().remove(&brick);
     }
 
     /// How each is.
     pub fn states(&self) -> Vec<(BrickId, BrickState)> {
-        let states = self.states.read().unwrap_or_else(PoisonError::into_inner);
+        let states = self.states.read();
         states.iter().map(|(brick, state)| (*brick, state.clone())).collect()
     }
 
@@ -68,7 +69,7 @@ impl Server {
 
     /// The brick that a call is for, if it answers and the caller may ask this.
     async fn brick_for(&self, peer: &Peer, call: &BrickCall) -> Result<(Arc<Brick>, Admission), Status> {
-        let brick = match self.states.read().unwrap_or_else(PoisonError::into_inner).get(&call.brick) {
+        let brick = match self.states.read().get(&call.brick) {
             Some(BrickState::Open(brick)) => brick.clone(),
             Some(BrickState::Down) => return Err(Status::Busy),
             Some(BrickState::Failed(_)) => return Err(Status::DiskFailed),

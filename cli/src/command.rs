@@ -14,7 +14,7 @@ use crate::admin::{
 };
 use crate::connect::connection::ClusterOptions;
 use crate::connect::control_directory::advise;
-use crate::roles::{Launch, brick, namespace, scheduler, up};
+use crate::launch::{Launch, brick, namespace, scheduler, up};
 use crate::term::errors;
 use crate::term::help::{self, Group};
 use crate::term::logging::{self, LogOptions};
@@ -30,7 +30,7 @@ const GROUPS: &[Group] = &[
     Group { heading: "Set up a cluster", commands: "setup join leave token up install" },
     Group {
         heading: "Watch the cluster",
-        commands: "status top health dashboard alert metric stuck session",
+        commands: "status top health accept dashboard alert metric stuck session",
     },
     Group { heading: "Work with files", commands: "quota trash clone warm volume snapshot watch ha" },
     Group { heading: "Administer storage", commands: "pool class check backup restore mirror salvage" },
@@ -115,7 +115,7 @@ enum Command {
     #[command(subcommand)]
     Class(classes::Command),
     /// Show pools, bricks, chains and mounts of a running cluster
-    Status(ClusterOptions),
+    Status(status::Options),
     /// Show the jobs, VMs, users, hosts, directories and disks with the most I/O
     ///
     /// On a terminal it refreshes every 2 s until Ctrl-C. Otherwise it prints once. It reads the figures of the whole
@@ -247,14 +247,16 @@ enum Command {
     Cluster(vms::cluster::Options),
     /// Give each student of a course an isolated VM
     Lab(vms::lab::Options),
-    /// Take a host out of service
-    Host(vms::host::Options),
+    /// Prepare a host for work on it, or remove a dead one
+    Host(crate::hosts::Options),
     /// Serve the read-only dashboard, and send alerts
     Dashboard(monitor::serve::Options),
     /// Check the cluster and print one line, as a Nagios plugin
     ///
     /// Exit code 0: OK; 1: WARNING; 2: CRITICAL, also if the mount or the namespace does not answer in time; 3: UNKNOWN.
     Health(monitor::health::Options),
+    /// Accept a finding, so that it no longer counts against the cluster's health
+    Accept(monitor::accept::Options),
     /// Show and silence the alerts of the dashboard on this host
     Alert(monitor::alert::Options),
     /// Record metrics of your own, and show those of a host
@@ -365,11 +367,12 @@ pub fn run(args: Vec<OsString>, launch: fn(Launch, &LogOptions) -> Result<ExitCo
         Command::Vm(options) => vms::vm::run(options),
         Command::Cluster(options) => vms::cluster::run(options),
         Command::Lab(options) => vms::lab::run(options),
-        Command::Host(options) => vms::host::run(options),
+        Command::Host(options) => crate::hosts::run(options),
         Command::Dashboard(options) => {
             logging::start(&cli.log)?;
             monitor::serve::run(options)
         }
+        Command::Accept(options) => monitor::accept::run(&options),
         Command::Health(options) => Ok(monitor::health::run(options)),
         Command::Alert(options) => monitor::alert::run(options),
         Command::Metric(options) => monitor::metric::run(options),

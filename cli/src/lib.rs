@@ -7,7 +7,7 @@
 //! |---|---|
 //! | `command` | the list of subcommands, and [`run`] |
 //! | `install` | the program's links, units and manual pages |
-//! | [`roles`] | the arguments of the servers, of mounts and of `up` |
+//! | [`launch`] | the arguments of the servers, of mounts and of `up` |
 //! | [`provider`] | join tokens, the power of nodes and the list of volumes, for the master |
 //! | [`monitor`] | the dashboard, health checks, alerts and metrics |
 //! | `upgrade` | the commands that upgrade a running cluster |
@@ -15,6 +15,7 @@
 //! | `node_admin` | the commands for nodes and their users |
 //! | [`admin`] | the commands that administer storage, masters and services |
 //! | `user` | the commands that work through a mount |
+//! | `verdict` | what `status`, `check` and `health` read of a cluster in order to judge it |
 //! | [`connect`] | addresses, join tokens, the administrator's connection and the control directory |
 //! | [`dirs`] | the data directories of bricks, of namespace servers and of `up` |
 //! | [`process`] | signals and readiness of long-running commands |
@@ -26,15 +27,17 @@ pub mod admin;
 mod command;
 pub mod connect;
 pub mod dirs;
+mod hosts;
 mod install;
+pub mod launch;
 pub mod monitor;
 mod node_admin;
 pub mod process;
 pub mod provider;
-pub mod roles;
 pub mod setup;
 mod upgrade;
 mod user;
+mod verdict;
 mod vms;
 
 pub use command::run;

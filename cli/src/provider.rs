@@ -16,7 +16,7 @@ use crate::user::volume::relative;
 #[derive(Debug)]
 pub struct ClusterProvider;
 
-impl control::Provider for ClusterProvider {
+impl scheduler::Provider for ClusterProvider {
     fn token(&self, credential: &Path, join: Option<&str>, ttl: Duration) -> Result<String, String> {
         let options = token::Options::new(token::Joiner::Role(Role::Client), credential, ttl);
         token::create(&token::Options { join: join.map(str::to_owned), ..options })
@@ -40,9 +40,7 @@ impl control::Provider for ClusterProvider {
     fn volumes_with_snapshots(&self, root: &Path) -> Result<Vec<PathBuf>, String> {
         let volumes = match Volume::all(root) {
             // Only root can have made a volume, and its master runs as root.
-            Err(VolumeError::Unsupported | VolumeError::NotFinalized | VolumeError::NotPermitted(_)) => {
-                Vec::new()
-            }
+            Err(VolumeError::Unsupported | VolumeError::NotPermitted(_)) => Vec::new(),
             listed => listed.map_err(|error| error.to_string())?,
         };
         // The control directory lies in the root of the filesystem.

@@ -6,8 +6,9 @@
 //! only once for each set of sources, on unit vectors. That gives a matrix, which the library's SIMD engine then applies.
 
 use std::collections::HashMap;
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock};
 
+use parking_lot::Mutex;
 use reed_solomon_simd::engine::{DefaultEngine, Engine, GfElement, tables, utils};
 use reed_solomon_simd::rate::{HighRateDecoder, HighRateEncoder, RateDecoder, RateEncoder};
 use wire::coded::Code;
@@ -93,7 +94,7 @@ pub fn decode(code: Code, sources: &[(usize, &[u8])], wanted: usize) -> Result<V
 }
 
 fn matrix(code: Code, positions: Vec<usize>) -> Result<Arc<Matrix>, Error> {
-    let (key, matrices) = ((code, positions), || MATRICES.lock().unwrap_or_else(PoisonError::into_inner));
+    let (key, matrices) = ((code, positions), || MATRICES.lock());
     if let Some(known) = matrices().get(&key) {
         return Ok(known.clone());
     }

@@ -10,21 +10,7 @@ use wire::net::Endpoint;
 /// The growing buffers of a mount take at most the memory divided by this.
 const MEMORY_DIVISOR: usize = 16;
 
-/// All settings of a [`Client`](crate::Client). Make it from a [`ClientConfig`], and then assign to its fields.
-#[derive(Debug, Clone)]
-#[non_exhaustive]
-pub struct ClientSettings {
-    /// The basic settings.
-    pub config: ClientConfig,
-}
-
-impl From<ClientConfig> for ClientSettings {
-    fn from(config: ClientConfig) -> Self {
-        Self { config }
-    }
-}
-
-/// The basic settings of a [`Client`](crate::Client). [`ClientConfig::new`] gives the defaults.
+/// The settings of a [`Client`](crate::Client). [`ClientConfig::new`] gives the defaults.
 #[derive(Debug, Clone)]
 pub struct ClientConfig {
     /// The client's id, which stays the same across restarts. Opening a session ends the earlier session with this id.
@@ -128,23 +114,7 @@ impl ClientConfig {
     }
 }
 
-/// All settings of a [`Mount`](crate::Mount). Make it from a [`MountConfig`], and then assign to its fields.
-#[derive(Debug, Clone)]
-#[non_exhaustive]
-pub struct MountSettings {
-    /// The basic settings.
-    pub config: MountConfig,
-    /// SELinux options for the kernel, such as `context="..."`. Only root can set them. Default none.
-    pub contexts: Vec<String>,
-}
-
-impl From<MountConfig> for MountSettings {
-    fn from(config: MountConfig) -> Self {
-        Self { config, contexts: Vec::new() }
-    }
-}
-
-/// The basic settings of a [`Mount`](crate::Mount).
+/// The settings of a [`Mount`](crate::Mount).
 #[derive(Debug, Clone)]
 pub struct MountConfig {
     /// The source that `/proc/mounts`, `df` and `findmnt` show. Default `brickyard`.
@@ -179,6 +149,8 @@ pub struct MountConfig {
     pub delegates_when_sole: bool,
     /// Symbolic links on the mount are not followed. Linux before 5.10 ignores this. Default false.
     pub no_symlink_follow: bool,
+    /// SELinux options for the kernel, such as `context="..."`. Only root can set them. Default none.
+    pub contexts: Vec<String>,
     /// A directory with entries may be mounted over. Default false.
     pub allow_non_empty: bool,
     /// The most threads that read the kernel's requests. Two always do, and the load calls the others. Default one per
@@ -219,6 +191,7 @@ impl Default for MountConfig {
             dir_sync: false,
             delegates_when_sole: false,
             no_symlink_follow: false,
+            contexts: Vec::new(),
             allow_non_empty: false,
             threads: cores,
             max_background: u16::try_from(64 * cores.max(2)).unwrap_or(u16::MAX),

@@ -12,6 +12,7 @@ impl Error {
             Error::Fs(rule) => of_rule(*rule),
             Error::BadHandle(_) => Errno::BADF,
             Error::NoData => Errno::NXIO,
+            Error::TooOld(_) => Errno::PROTONOSUPPORT,
             Error::Loop => Errno::LOOP,
             Error::Locked => Errno::AGAIN,
             Error::MountPoint { problem, .. } => match problem {

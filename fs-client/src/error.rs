@@ -20,6 +20,9 @@ pub enum Error {
         /// Its reply.
         status: Status,
     },
+    /// The cluster's last upgrade is not finalized.
+    #[error(transparent)]
+    TooOld(#[from] wire::version::TooOld),
     /// A network error that a retry cannot fix.
     #[error(transparent)]
     Net(CallError),

@@ -10,7 +10,7 @@
 //! | [`volume`] | manages volumes and snapshots through a mount |
 //! | [`handover`] | replaces the process of a mount that is in use |
 //! | [`Error`] | all errors; [`Error::errno`] maps them to error numbers |
-//! | [`ClientSettings`], [`MountSettings`] | the settings |
+//! | [`ClientConfig`], [`MountConfig`] | the settings |
 //! | [`Counter`], [`Stuck`] | counters, and the reasons why operations hang |
 //!
 //! The namespace decides about metadata, and the bricks decide about replicas. The kernel checks permissions
@@ -29,15 +29,8 @@ mod timing;
 pub use client::{
     Client, Created, DirPage, FallocateMode, File, LayerReader, Lock, LockList, OpenOptions, SyncMode, Worker,
 };
-pub use config::{ClientConfig, ClientSettings, MountConfig, MountSettings, SessionClass, Sharing};
+pub use config::{ClientConfig, MountConfig, SessionClass, Sharing};
 pub use error::{Error, MountProblem};
-pub use metrics::{Counter, Metrics, Snapshot};
+pub use metrics::{Counter, Snapshot};
 pub use mount::{Mount, SYNC_XATTR, handover, mount_that_has, volume, watch_from, watch_position};
 pub use stuck::Stuck;
-
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
-/// Locks a mutex and ignores poisoning. Every critical section of this crate either finishes or changes nothing.
-pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}

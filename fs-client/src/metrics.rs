@@ -4,7 +4,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// One of the client's counters at one moment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Counter {
     /// A name that ends in `_now` is a gauge. The other counters only grow.
     pub name: &'static str,
@@ -14,13 +13,9 @@ pub struct Counter {
     pub value: u64,
 }
 
-/// Declares the client's counters. [`Metrics`] and [`Snapshot`] are frozen, so they have only those of the first list.
+/// Declares the client's counters.
 macro_rules! counters {
-    (frozen { $($frozen:tt)* } later { $($later:tt)* }) => {
-        counters!(all $($frozen)* $($later)*);
-        counters!(public $($frozen)*);
-    };
-    (all $($(#[doc = $doc:literal])* $name:ident,)*) => {
+    ($($(#[doc = $doc:literal])* $name:ident,)*) => {
         /// All counters since the client started.
         #[derive(Debug, Default)]
         pub(crate) struct Counters {
@@ -44,54 +39,29 @@ macro_rules! counters {
                     _ => {}
                 }
             }
-        }
-    };
-    (public $($(#[doc = $doc:literal])* $name:ident,)*) => {
-        /// The fields of [`Snapshot`] as atomic numbers.
-        #[derive(Debug, Default)]
-        pub struct Metrics {
-            $($(#[doc = $doc])* pub $name: AtomicU64,)*
-        }
 
-        /// Counters at one moment. Those that end in `_now` are gauges, and the others only grow. The struct gains no
-        /// fields: [`Client::counters`](crate::Client::counters) also has the counters of later releases.
-        #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-        pub struct Snapshot {
-            $($(#[doc = $doc])* pub $name: u64,)*
-        }
-
-        impl Counters {
             pub(crate) fn snapshot(&self) -> Snapshot {
                 Snapshot { $($name: self.$name.load(Ordering::Relaxed),)* }
             }
         }
 
-        impl Metrics {
-            /// Reads all counters. The result is not atomic across counters.
-            pub fn snapshot(&self) -> Snapshot {
-                Snapshot { $($name: self.$name.load(Ordering::Relaxed),)* }
-            }
-        }
-
-        impl Snapshot {
-            /// One sentence about each number, in the order of [`Snapshot::each`].
-            pub const HELP: &[&str] = &[$(concat!($($doc),*)),*];
-
-            /// Names and values, for exporters.
-            pub fn each(&self) -> Vec<(&'static str, u64)> {
-                vec![$((stringify!($name), self.$name),)*]
-            }
+        /// Counters at one moment. Those that end in `_now` are gauges, and the others only grow.
+        #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+        pub struct Snapshot {
+            $($(#[doc = $doc])* pub $name: u64,)*
         }
     };
 }
 
-counters! { frozen {
+counters! {
     /// Calls to the namespace.
     meta_calls,
     /// Calls to bricks.
     brick_calls,
     /// Operations that ran under a directory delegation.
     delegated_operations,
+    /// Locks granted under a lock delegation.
+    delegated_locks,
     /// Calls repeated after a failure.
     retries,
     /// Operations given up at their deadline.
@@ -140,9 +110,7 @@ counters! { frozen {
     bad_copies,
     /// Ranges of erasure-coded files that were decoded, because their fragment was unavailable, bad or late.
     degraded_reads,
-} later {
-    // A new counter goes here.
-} }
+}
 
 impl Counters {
     /// Counts a write of `bytes` bytes that was discarded.

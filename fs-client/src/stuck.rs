@@ -5,14 +5,13 @@
 
 use std::collections::HashMap;
 use std::future::{Future, poll_fn};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use wire::fair::Requester;
 use wire::id::Ino;
-
-use crate::locked;
 
 /// The log's text for an operation that has recorded no cause.
 const UNANSWERED: &str =
@@ -59,7 +58,7 @@ struct Entry<'a>(&'a Shard, u64);
 
 impl Drop for Entry<'_> {
     fn drop(&mut self) {
-        locked(self.0).remove(&self.1);
+        self.0.lock().remove(&self.1);
     }
 }
 
@@ -99,7 +98,7 @@ impl Operations {
     fn enter(&self, operation: Arc<Operation>) -> Entry<'_> {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let shard = &self.running[id as usize % SHARDS];
-        locked(shard).insert(id, operation);
+        shard.lock().insert(id, operation);
         Entry(shard, id)
     }
 
@@ -107,7 +106,7 @@ impl Operations {
     fn older_than(&self, least: Duration) -> Vec<Arc<Operation>> {
         let (mut old, now) = (Vec::new(), Instant::now());
         for shard in &self.running {
-            old.extend(locked(shard).values().filter(|o| now.duration_since(o.since) >= least).cloned());
+            old.extend(shard.lock().values().filter(|o| now.duration_since(o.since) >= least).cloned());
         }
         old.sort_by_key(|operation| operation.since);
         old
@@ -121,7 +120,7 @@ impl Operations {
                 what: o.what,
                 ino: o.ino,
                 since_ms: o.since.elapsed().as_millis() as u64,
-                waiting_for: locked(&o.waiting_for).clone(),
+                waiting_for: o.waiting_for.lock().clone(),
             })
             .collect()
     }
@@ -129,7 +128,7 @@ impl Operations {
     /// Logs each operation that hangs, once.
     pub(crate) fn log_hanging(&self, least: Duration) {
         for operation in self.older_than(least).iter().filter(|o| !o.logged.swap(true, Ordering::Relaxed)) {
-            let noted = locked(&operation.waiting_for).clone();
+            let noted = operation.waiting_for.lock().clone();
             let waiting_for = if noted.is_empty() { UNANSWERED } else { &noted };
             tracing::warn!(
                 operation = operation.what,
@@ -156,7 +155,7 @@ pub(crate) fn part_of_operation<T>(work: impl Future<Output = T>) -> impl Future
 /// Records why the current operation waits.
 pub(crate) fn waiting_for(what: impl FnOnce() -> String) {
     // Work outside any operation, such as a session renewal, records nothing.
-    let _ = CURRENT.try_with(|operation| *locked(&operation.waiting_for) = what());
+    let _ = CURRENT.try_with(|operation| *operation.waiting_for.lock() = what());
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use wire::timing::{LEASE, LEASE_AT_LEADER, LEASE_RESUMABLE, OWN_USE_REPORTED_WITHIN};
+use wire::timing::{LEASE, LEASE_AT_LEADER, OWN_USE_REPORTED_WITHIN};
 
 /// A loan ends so long before its lease. Assumes that a thread runs within 100 ms after its reply, plus two clock ticks.
 /// Otherwise the kernel can show old names and attributes ("After a stall or a suspend").
@@ -38,8 +38,8 @@ pub(crate) const SIZE_CHECKED_WITHIN: Duration = Duration::from_millis(120);
 /// append through the page cache at the wrong offset ("What Linux does not tell the mount").
 pub(crate) const READ_CONTINUES_WITHIN: Duration = Duration::from_secs(1);
 
-/// The pause between two checks of the open files that have pages. Without a lock, a mapping shows another machine's
-/// writes so much later ("What Linux does not tell the mount").
+/// The pause between two checks of the open files that have pages. A mapping shows another machine's writes so much
+/// later, unless a lock, an `fsync` or a `close` follows them ("What Linux does not tell the mount").
 pub(crate) const CHECK_PAGES_EVERY: Duration = Duration::from_secs(1);
 
 /// Assumes that the next part of a split append arrives within this time. Otherwise another machine's append can come
@@ -63,23 +63,14 @@ pub(crate) const REQUEST_ARRIVES_WITHIN: Duration = Duration::from_secs(60);
 pub(crate) const PID_UNUSED_FOR: Duration = Duration::from_secs(1);
 
 /// An operation runs under a delegation only if the namespace has answered within this time. For so long, a partitioned
-/// machine can create a name that another one creates too ("Locks and guards").
+/// machine can make changes that another one overtakes. No lock depends on it.
 pub(crate) const DELEGATION_USED_UNHEARD_FOR: Duration = Duration::from_secs(1);
 
 /// How long the client tries to cancel a failed write. Assumes that the network delivers no write later. Otherwise that
 /// write can change a snapshot ("During a failure").
 pub(crate) const WRITE_DELIVERED_WITHIN: Duration = Duration::from_secs(300);
 
-/// An inode without a lease is reported as open after once or twice this time, unless the kernel has forgotten it. The
-/// rest of [`OWN_USE_REPORTED_WITHIN`] is for the report.
+/// An inode that this kernel has removed is reported as open after once or twice this time, unless the kernel has forgotten
+/// it. The rest of [`OWN_USE_REPORTED_WITHIN`] is for the report.
 pub(crate) const HOLD_AFTER: Duration = Duration::from_millis(5);
 const _: () = assert!(10 * HOLD_AFTER.as_millis() <= OWN_USE_REPORTED_WITHIN.as_millis());
-
-/// Assumes that `/proc` shows a process's use of an inode within this time after its lookup. Otherwise calls on it can fail
-/// with `ESTALE` after a removal ("Loss with an error").
-pub(crate) const LOOKUP_USED_WITHIN: Duration = Duration::from_secs(1);
-
-/// The mount looks for held inodes after once or twice this time. Assumes that the scan ends before the leader has
-/// dropped the leases. Otherwise calls on a removed inode fail with `ESTALE` ("Loss with an error").
-pub(crate) const SCAN_EVERY: Duration = Duration::from_secs(20);
-const _: () = assert!(2 * SCAN_EVERY.as_secs() + LOOKUP_USED_WITHIN.as_secs() < LEASE_RESUMABLE.as_secs());

@@ -69,8 +69,6 @@ pub const REPAIRS_AT_ONCE: usize = 64;
 pub const CHECK_FILES: u32 = 2048;
 /// The most bytes of paths in one reply. The first path may exceed it.
 pub const PATHS_BYTES: usize = 256 << 10;
-/// The most locks of one kind on one file.
-pub const LOCKS_PER_FILE: usize = 4096;
 /// The longest wait for a lock in one request, in milliseconds.
 pub const LOCK_WAIT_MS: u32 = 30_000;
 /// The default limit on the entries of the change journal. They take about 100 MiB.
@@ -207,8 +205,10 @@ pub struct Config {
     /// How long a deleted snapshot or a released layer stays unchanged. It outlasts the clients' lists of layers.
     /// Default 2 min.
     pub layer_grace: Duration,
-    /// The longest pause of a volume's writers for a snapshot. It is shorter than the clients' timeout. Default 8 s.
+    /// How long a snapshot waits for writers that make no progress. It is shorter than the clients' timeout. Default 8 s.
     pub pause_limit: Duration,
+    /// The time between two searches for expired snapshots and holds, each of which reads the snapshots of all volumes.
+    pub snapshot_search: Duration,
     /// A session that blocks a snapshot or a job is evicted when it has not been renewed for this long. Default 5 min.
     pub holder_patience: Duration,
     /// The authority that issues credentials to joining nodes. Without one, which is the default, no node can join.
@@ -228,6 +228,8 @@ pub struct ServerConfig {
     pub id: ServerId,
     /// The address at which other servers and all clients reach it.
     pub endpoint: Endpoint,
+    /// Further addresses at which the others may be, after they have moved.
+    pub hints: Vec<Endpoint>,
     /// Whether this is the first server. The log starts from the founder's state.
     pub founder: bool,
     /// The timeouts and log limits of Raft.
@@ -246,7 +248,7 @@ impl std::fmt::Debug for ServerConfig {
 impl ServerConfig {
     /// A server with the default timing and the real disk.
     pub fn new(id: ServerId, endpoint: Endpoint, founder: bool) -> Self {
-        Self { id, endpoint, founder, timing: Timing::default(), disk: Arc::new(RealDisk) }
+        Self { id, endpoint, hints: Vec::new(), founder, timing: Timing::default(), disk: Arc::new(RealDisk) }
     }
 }
 
@@ -286,6 +288,7 @@ impl Config {
             check_wait: Duration::from_secs(20),
             layer_grace: wire::timing::RETIRED_LAYER_LIFETIME,
             pause_limit: Duration::from_secs(8),
+            snapshot_search: Duration::from_secs(600),
             holder_patience: Duration::from_secs(300),
             authority: None,
             token_sweep: Duration::from_secs(5),

@@ -7,7 +7,8 @@
 //!
 //! | module | owns |
 //! |---|---|
-//! | [`config`], [`error`], [`metrics`], [`disk`], [`clock`], [`sync`] | settings, errors, counters and small helpers |
+//! | [`config`], [`error`], [`metrics`], [`disk`], [`clock`] | settings, errors, counters and small helpers |
+//! | [`gates`] | the old cluster versions that the replay of a log asks for |
 //! | [`store`] | the database, its keys and its records |
 //! | [`command`], [`txn`] | the commands of the log, and the transaction that applies a batch of them |
 //! | [`log`], [`context`] | the interface of the log, and the handles that all concepts share |
@@ -51,6 +52,7 @@ pub mod context;
 pub mod disk;
 pub mod error;
 pub mod fsck;
+pub mod gates;
 pub mod jobs;
 mod load;
 pub mod log;
@@ -62,7 +64,6 @@ pub mod server;
 mod skew;
 pub mod snapshots;
 pub mod store;
-mod sync;
 pub mod tree;
 pub mod txn;
 pub mod upgrade;

@@ -7,9 +7,10 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use wire::id::{Ino, SessionId};
 use wire::meta::load::{
@@ -28,7 +29,6 @@ use crate::context::Context;
 use crate::error::Error;
 use crate::store::records::{BackLink, Inode, Session, load};
 use crate::store::{Read, keys};
-use crate::sync::lock;
 use crate::tree::replicated::queries;
 
 /// A report outlasts the pause before the next one.
@@ -93,7 +93,7 @@ impl Load {
         if peer.restrictions.any() {
             host = format!("{host} (credential {})", peer.identity.node);
         }
-        let mut reports = lock(&self.reports);
+        let mut reports = self.reports.lock();
         if reports.remove(&session).is_none() {
             reports.retain(|_, received| received.is_current());
         }
@@ -108,7 +108,7 @@ impl Load {
         shows_paths_of: impl Fn(u32) -> bool + Send + 'static,
     ) -> Result<ClusterReply, Status> {
         let reports: Vec<Arc<Received>> =
-            lock(&self.reports).values().filter(|received| received.is_current()).cloned().collect();
+            self.reports.lock().values().filter(|received| received.is_current()).cloned().collect();
         let disks = self.disks();
         let read = self.ctx.read_blocking(move |ctx| {
             let inodes = reports.iter().flat_map(|received| received.report.inodes.iter().copied());

@@ -5,11 +5,12 @@
 //!    (`the_minority_is_named`).
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use wire::id::{CallSeq, SessionId};
 use wire::meta::{
@@ -18,12 +19,11 @@ use wire::meta::{
 };
 use wire::net::Endpoint;
 use wire::status::Status;
-use wire::version::{Added, CLUSTER_CLOCK};
+use wire::version::Added;
 
 use crate::coherence::Coherence;
 use crate::context::Context;
 use crate::context::stop::{Stop, stopped};
-use crate::sync::lock;
 
 /// A smaller offset is not reported.
 const TOLERANCE_MS: u64 = 1000;
@@ -45,8 +45,8 @@ impl Skew {
 
     /// Forgets the offsets of an earlier term.
     pub(crate) fn reset(&self) {
-        lock(&self.sessions).clear();
-        lock(&self.servers).clear();
+        self.sessions.lock().clear();
+        self.servers.lock().clear();
     }
 
     /// Reads this server's clocks, and records the offset that a mount reports.
@@ -64,22 +64,19 @@ impl Skew {
 
     /// Records the offset that a mount reports.
     pub(crate) fn record(&self, session: SessionId, offset_ms: Option<i64>) {
-        lock(&self.sessions).extend(offset_ms.map(|offset| (session, offset)));
+        self.sessions.lock().extend(offset_ms.map(|offset| (session, offset)));
     }
 
     /// The machines whose clocks are off.
     pub(crate) fn machines(&self, sessions: &[SessionStatus]) -> Vec<ClockSkew> {
-        if self.ctx.map().version() < CLUSTER_CLOCK {
-            return Vec::new();
-        }
         let mut offsets = BTreeMap::new();
-        let reported = lock(&self.sessions);
+        let reported = self.sessions.lock();
         for status in sessions.iter().filter(|status| status.is_alive) {
             offsets.extend(reported.get(&status.session).map(|offset| (status.host.clone(), *offset)));
         }
         let name =
             |server: &Endpoint| server.address().map_or(server.to_string(), |address| address.to_string());
-        offsets.extend(lock(&self.servers).iter().map(|(server, offset)| (name(server), *offset)));
+        offsets.extend(self.servers.lock().iter().map(|(server, offset)| (name(server), *offset)));
         outliers(offsets)
     }
 
@@ -87,15 +84,12 @@ impl Skew {
     pub(crate) async fn run(self: Arc<Self>, mut stop: Stop) {
         let rounds = async {
             loop {
-                if self.ctx.map().version() >= CLUSTER_CLOCK {
-                    let servers = self.ctx.servers();
-                    let (own, others): (Vec<_>, Vec<_>) =
-                        servers.into_iter().partition(|server| server.leads);
-                    let measured = join_all(others.iter().map(|server| self.measure(server.endpoint))).await;
-                    let own = own.iter().map(|server| (server.endpoint, 0));
-                    *lock(&self.servers) = own.chain(measured.into_iter().flatten()).collect();
-                    lock(&self.sessions).retain(|session, _| self.coherence.session(Some(*session)).is_ok());
-                }
+                let servers = self.ctx.servers();
+                let (own, others): (Vec<_>, Vec<_>) = servers.into_iter().partition(|server| server.leads);
+                let measured = join_all(others.iter().map(|server| self.measure(server.endpoint))).await;
+                let own = own.iter().map(|server| (server.endpoint, 0));
+                *self.servers.lock() = own.chain(measured.into_iter().flatten()).collect();
+                self.sessions.lock().retain(|session, _| self.coherence.session(Some(*session)).is_ok());
                 sleep(INTERVAL).await;
             }
         };

@@ -217,6 +217,7 @@ impl<'a> Txn<'a> {
         self.effects.recalled.extend(new.recalled);
         self.effects.changed.extend(new.changed);
         self.effects.moves.extend(new.moves);
+        self.effects.removed.extend(new.removed);
         self.effects.lost_chains.extend(new.lost_chains);
     }
 

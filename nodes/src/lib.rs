@@ -18,13 +18,14 @@
 pub mod agents;
 pub mod boot;
 pub mod daemon;
+pub mod devices;
 pub mod exec;
 pub mod hold;
 mod hosts_file;
 pub mod image;
 pub mod installer;
 pub mod inventory;
-mod maintenance;
+pub mod maintenance;
 pub mod network;
 pub mod power;
 pub mod presence;

@@ -89,6 +89,13 @@ pub fn enabled(root: &Path, hosts: &[&str]) -> Result<Vec<Instances>> {
     Ok(hosts.iter().map(of).collect())
 }
 
+/// The queues that are disabled on a host, but not as a whole.
+pub(crate) fn disabled_only_on(root: &Path, host: &str) -> Result<Vec<String>> {
+    let state = recover::view(&Layout::new(root))?.queue;
+    let is_own = |queue: &&String| is_disabled(&state, queue, host) && !is_disabled(&state, queue, "");
+    Ok(state.switches.keys().filter(is_own).cloned().collect())
+}
+
 fn each(instances: &[Instances]) -> impl Iterator<Item = (&String, &String)> {
     instances.iter().flat_map(|own| own.queues.iter().map(move |queue| (queue, &own.host)))
 }

@@ -27,7 +27,10 @@ fn run_command(line: &str, node: &Node) -> Result<()> {
 
 /// Broadcasts the magic packet in the node's subnet.
 fn wake(node: &Node) -> Result<()> {
-    let own = network::addresses()?.into_iter().map(|(_, own)| own).find(|own| own.contains(&node.address));
+    let own = network::addresses()?
+        .into_iter()
+        .map(|(_, own)| own)
+        .find(|own| crate::subnets::has_host(*own, node.address));
     let own =
         own.context("Wake-on-LAN needs a host in the node's subnet; or give its group a power-on command")?;
     let packet = [vec![0xff; 6], node.mac.bytes().repeat(16)].concat();

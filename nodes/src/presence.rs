@@ -45,7 +45,7 @@ pub struct Boot {
     pub post_boot_error: Option<String>,
     /// Why accounts or `/etc/hosts` are not up to date.
     pub sync_error: Option<String>,
-    /// The daemon's protocol version. Release 0.2.0 neither writes nor reads it.
+    /// The daemon's protocol version.
     pub protocol: Option<u16>,
     /// The host's own users and groups. Release 0.4.0 neither writes nor reads them.
     pub local_ids: Option<LocalIds>,

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// The format version of every file of this crate, except that of a group with a disk class.
+/// The format version of the files that have no [`Format`].
 const VERSION: u32 = 1;
 /// The prefix of a directory that is not complete yet.
 pub const UNFINISHED: &str = ".tmp";
@@ -73,6 +73,36 @@ impl TryFrom<u32> for Version {
 impl From<Version> for u32 {
     fn from(_: Version) -> u32 {
         VERSION
+    }
+}
+
+/// The key `version` of a node, a group or an account. It is the lowest that can hold the settings.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "u32", into = "u32")]
+pub enum Format {
+    #[default]
+    First = 1,
+    Second = 2,
+}
+
+impl Format {
+    pub fn lowest(needs_second: bool) -> Format {
+        if needs_second { Format::Second } else { Format::First }
+    }
+}
+
+impl TryFrom<u32> for Format {
+    type Error = anyhow::Error;
+
+    fn try_from(found: u32) -> Result<Format> {
+        ensure!(matches!(found, 1 | 2), "it has format {found}, and this release knows formats 1 and 2");
+        Ok(Format::lowest(found == 2))
+    }
+}
+
+impl From<Format> for u32 {
+    fn from(format: Format) -> u32 {
+        format as u32
     }
 }
 

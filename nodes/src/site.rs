@@ -55,7 +55,7 @@ impl Site {
             let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
             made.with_context(|| format!("cannot make {}", dir.display()))?;
         }
-        // These hold the files that an administrator may edit. Release 0.2.0 has made them without the attribute.
+        // These hold the files that an administrator may edit. Stored ones can lack the attribute.
         for dir in [site.nodes(), site.nodes().join("groups"), site.users()] {
             files::saved::announce_writers(&dir);
         }
@@ -130,7 +130,7 @@ impl Site {
     }
 
     pub(crate) fn daemon_lock(&self, host: &str) -> PathBuf {
-        self.nodes().join(format!("running/{host}.lock"))
+        files::layout::Layout::new(self.root()).node_daemon_lock(host)
     }
 
     pub(crate) fn holds(&self) -> PathBuf {

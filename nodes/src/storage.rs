@@ -1,6 +1,6 @@
 //! What this crate asks of the filesystem's servers.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use anyhow::Result;
 use files::names::same_host;
@@ -37,14 +37,13 @@ pub struct Servers {
 impl Servers {
     /// The bricks on a node. A brick on a separate storage network is known by the node's name.
     pub(crate) fn bricks_on<'a>(&'a self, node: &'a Node) -> impl Iterator<Item = &'a Brick> {
-        let address = IpAddr::V4(node.address);
         self.bricks
             .iter()
-            .filter(move |brick| brick.address.ip() == address || same_host(&brick.domain, &node.name))
+            .filter(move |brick| brick.address.ip() == node.address || same_host(&brick.domain, &node.name))
     }
 
     pub(crate) fn has_namespace_on(&self, node: &Node) -> bool {
-        self.namespaces.iter().any(|server| server.ip() == IpAddr::V4(node.address))
+        self.namespaces.iter().any(|server| server.ip() == node.address)
     }
 }
 

@@ -1,6 +1,6 @@
 //! The subnets on which boot servers have run, so that commands can warn of a mistyped address.
 
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
 use anyhow::{Context, Result};
 use ipnet::Ipv4Net;
@@ -9,7 +9,8 @@ use crate::inventory::Node;
 use crate::{Site, records};
 
 /// Whether a machine in the subnet can have this address.
-pub(crate) fn has_host(subnet: Ipv4Net, address: Ipv4Addr) -> bool {
+pub(crate) fn has_host(subnet: Ipv4Net, address: IpAddr) -> bool {
+    let IpAddr::V4(address) = address else { return false };
     subnet.contains(&address) && ![subnet.network(), subnet.broadcast()].contains(&address)
 }
 

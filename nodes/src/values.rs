@@ -64,7 +64,8 @@ checked_text!(
     |text| {
         let text = text.to_ascii_lowercase();
         // 61 leaves room for the `.q` of a group's queue.
-        let is_label = consists_of(&text, "-", 61) && text.starts_with(char::is_alphabetic) && !text.ends_with('-');
+        let is_label =
+            consists_of(&text, "-", 61) && text.starts_with(char::is_alphabetic) && !text.ends_with('-');
         (is_label && !RESERVED.contains(&text.as_str())).then_some(text)
     }
 );
@@ -111,7 +112,8 @@ checked_text!(
     DiskName,
     "a disk: use its serial number, its WWN, its link in /dev/disk/by-id, or a name such as sda",
     |text| {
-        let name = ["/dev/disk/by-id/", "/dev/"].iter().find_map(|dir| text.strip_prefix(dir)).unwrap_or(text);
+        let name =
+            ["/dev/disk/by-id/", "/dev/"].iter().find_map(|dir| text.strip_prefix(dir)).unwrap_or(text);
         // udev spells the blanks of a serial number in this way.
         let name = name.split(' ').filter(|word| !word.is_empty()).collect::<Vec<_>>().join("_");
         consists_of(&name, "._:+=@-", 255).then_some(name)
@@ -158,7 +160,8 @@ checked_text!(
     /// A person's name in `/etc/passwd`.
     FullName,
     "a full name: use up to 128 bytes, without colons and control characters",
-    |text| (text.len() <= 128 && !text.contains(|char: char| char == ':' || char.is_control())).then(|| text.to_owned())
+    |text| (text.len() <= 128 && !text.contains(|char: char| char == ':' || char.is_control()))
+        .then(|| text.to_owned())
 );
 
 checked_text!(
@@ -191,8 +194,9 @@ impl<T: FromStr<Err: fmt::Display>> FromStr for List<T> {
 }
 
 /// Refuses an address that no machine can have.
-pub(crate) fn check_address(address: std::net::Ipv4Addr) -> Result<()> {
-    let is_special = address.is_unspecified() || address.is_multicast() || address.is_broadcast();
+pub(crate) fn check_address(address: std::net::IpAddr) -> Result<()> {
+    let is_special =
+        address.is_unspecified() || address.is_multicast() || address == std::net::Ipv4Addr::BROADCAST;
     ensure!(!is_special, "{address} cannot be the address of a host");
     Ok(())
 }

@@ -3,9 +3,10 @@
 use std::process::ExitCode;
 
 use anyhow::Result;
+use cli::launch::scheduler::{AgentOptions, SupervisorOptions, VmSupervisorOptions};
 use cli::process::signals::stop_on_signal;
 use cli::process::{kernel, notify};
-use cli::roles::scheduler::{AgentOptions, SupervisorOptions, VmSupervisorOptions};
+use cli::setup::identity;
 use cli::term::logging::{LogFormat, LogOptions};
 use rustix::process::Signal;
 use services::config::Config;
@@ -21,15 +22,16 @@ pub fn run(options: AgentOptions, log: &LogOptions) -> Result<ExitCode> {
     kernel::check()?;
     options.parent.tie(Signal::KILL)?;
     let stop = stop_on_signal()?;
-    let mut config = control::AgentConfig::new(&options.root, &options.spool);
-    (config.slots, config.address) = (options.slots, options.address);
+    let mut config = scheduler::AgentConfig::new(&options.root, &options.spool);
+    config.slots = options.slots;
+    config.address = options.address.or(identity::address()?);
     config.hostname = options.host.unwrap_or(config.hostname);
     let format = if log.log_format == LogFormat::Json { "json" } else { "text" };
     config.supervisor_options = ["--log", &log.log, "--log-format", format].map(Into::into).into();
     files::layout::Layout::new(&config.root).cluster_id()?;
     exporter::serve_in_background(&options.metrics, "agent")?;
     notify::ready(&format!("host {}", config.hostname));
-    control::agent::run(&config, &stop)?;
+    scheduler::agent::run(&config, &stop)?;
     Ok(ExitCode::SUCCESS)
 }
 

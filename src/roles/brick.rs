@@ -1,8 +1,10 @@
 //! `brickyard brick`: validates the brick directories, joins the cluster and formats new bricks before serving them.
 
+mod devices;
 mod serve;
 pub mod worker;
 
+use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,9 +17,9 @@ use cli::connect::connection::Admin;
 use cli::connect::joining;
 use cli::dirs;
 use cli::dirs::brick_dir::{self, BrickDir, Scan, Server};
+use cli::launch::brick::Options;
 use cli::println;
 use cli::process::lifecycle::{self, StopSignals};
-use cli::roles::brick::Options;
 use cli::term::errors;
 use store::dir;
 use tokio::time::Instant;
@@ -97,8 +99,10 @@ async fn prepare(options: &Options, scanned: Scan) -> Result<Prepared> {
     let saved = first_good(brick_dirs.iter().map(BrickDir::server))?;
     let host = match (&options.bricks.host, &saved) {
         (Some(host), _) => host.clone(),
-        (None, Some(server)) => server.host.clone(),
-        (None, None) => files::names::hostname(),
+        (None, Some(server)) if !has_changed_hands(first, server, options.bricks.listen) => {
+            server.host.clone()
+        }
+        (None, _) => files::names::hostname(),
     };
     let known = first_good(brick_dirs.iter().map(BrickDir::credential))?;
     match (options.bricks.replace, new) {
@@ -230,6 +234,12 @@ async fn prepare(options: &Options, scanned: Scan) -> Result<Prepared> {
     })
 }
 
+/// Whether a disk lies in another machine now, so that its saved failure domain is wrong. A new system alone also changes the
+/// machine ID, and a new network alone the address.
+fn has_changed_hands(brick_dir: &BrickDir, saved: &Server, listen: Option<SocketAddr>) -> bool {
+    listen.is_some_and(|listen| listen.ip() != saved.listen.ip()) && brick_dir.was_in_another_machine()
+}
+
 /// Moves the indexes to `--index-dir`. A server only logs a failure, so that one brick does not hold up the others.
 async fn place_indexes(options: &Options, bricks: &[BrickDir]) -> Result<()> {
     let Some(to) = &options.bricks.index_dir else { return Ok(()) };
@@ -275,7 +285,7 @@ fn no_replacement(brick: u32, brick_dirs: &[BrickDir]) -> String {
     )
 }
 
-/// Fails at once if a namespace server rejects this server permanently, for example as part of another cluster.
+/// Fails at once if a namespace server rejects this server permanently, or if all belong to another cluster.
 async fn ensure_accepted(net: &Net, namespaces: &[Endpoint]) -> Result<()> {
     let call = MetaCall {
         session: None,
@@ -283,14 +293,17 @@ async fn ensure_accepted(net: &Net, namespaces: &[Endpoint]) -> Result<()> {
         answered_below: CallSeq(0),
         request: MetaRequest::Cluster(ClusterRequest::GetMap { after: MapEpoch(0), wait_ms: 0 }),
     };
+    let mut foreign = Vec::new();
     for namespace in namespaces {
         let deadline = Instant::now() + PROBE_LIMIT;
         match net.request::<MetaProtocol>(namespace, &call, Default::default(), deadline).await {
+            Err(CallError::Net(error)) if error.is_other_cluster() => foreign.push(error),
             Err(CallError::Net(error)) if !error.is_transient() => return Err(error.into()),
             _ => {}
         }
     }
-    Ok(())
+    let are_all_foreign = foreign.len() == namespaces.len();
+    foreign.pop().filter(|_| are_all_foreign).map_or(Ok(()), |error| Err(error.into()))
 }
 
 /// The message for a failure after the token was used.

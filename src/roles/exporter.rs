@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::os::fd::{AsFd, OwnedFd};
 
 use anyhow::{Context, Result};
-use cli::admin::status::health::unavailable;
-use cli::roles::MetricsOptions;
-use dashboard::http::{Scrape, serve_metrics};
+use cli::launch::MetricsOptions;
+use dashboard::http::serve_metrics;
+use health::protection::unavailable;
 use prometheus::proto::{Counter, Gauge, LabelPair, Metric, MetricFamily, MetricType};
 use tokio::net::TcpListener;
 use wire::net::Net;
@@ -14,7 +14,7 @@ use wire::net::Net;
 /// The gauges whose names do not end in `_now`.
 const OTHER_GAUGES: [&str; 4] = ["total_bytes", "free_bytes", "map_epoch", "slowest_apply_us"];
 
-/// One number, under the name that it had in 0.1.0.
+/// One number, under its name in the code. [`families`] derives the exported name.
 pub struct Sample {
     name: &'static str,
     help: &'static str,
@@ -58,7 +58,7 @@ impl Exporter {
     /// Serves some samples and the process's default registry. It never returns.
     pub async fn serve(&self, role: &str, samples: impl Fn() -> Vec<Sample>) {
         let Some(listener) = &self.0 else { return std::future::pending().await };
-        match serve_metrics(listener, |scrape| families(role, samples(), scrape)).await {}
+        match serve_metrics(listener, || families(role, samples())).await {}
     }
 }
 
@@ -77,32 +77,21 @@ pub fn serve_in_background(options: &MetricsOptions, role: &'static str) -> Resu
     Ok(())
 }
 
-/// A counter gets `_total`, and a time is in seconds. Where that changes a name, the old one stays as a gauge.
-fn families(role: &str, samples: Vec<Sample>, scrape: Scrape) -> Vec<MetricFamily> {
+/// A counter gets `_total`, and a time is in seconds.
+fn families(role: &str, samples: Vec<Sample>) -> Vec<MetricFamily> {
     let mut families: BTreeMap<String, MetricFamily> = BTreeMap::new();
     for Sample { name, help, brick, value } in samples {
-        let mut add = |name: &str, help: &str, kind: MetricType, value: f64| {
-            let family = families.entry(name.to_owned()).or_default();
-            family.set_name(format!("brickyard_{role}_{name}"));
-            family.set_help(help.trim().to_owned());
-            family.set_field_type(kind);
-            family.mut_metric().push(metric(kind, brick.as_deref(), value));
-        };
         let is_gauge = name.ends_with("_now") || OTHER_GAUGES.contains(&name);
         let (kind, suffix) = if is_gauge { (MetricType::GAUGE, "") } else { (MetricType::COUNTER, "_total") };
-        let (new_name, new_value) = match name.strip_suffix("_us") {
+        let (name, value) = match name.strip_suffix("_us") {
             Some(stem) => (format!("{stem}_seconds{suffix}"), value as f64 / 1e6),
             None => (format!("{name}{suffix}"), value as f64),
         };
-        add(&new_name, help, kind, new_value);
-        if scrape.legacy && new_name != name {
-            add(
-                name,
-                &format!("The older form of brickyard_{role}_{new_name}."),
-                MetricType::GAUGE,
-                value as f64,
-            );
-        }
+        let family = families.entry(name.clone()).or_default();
+        family.set_name(format!("brickyard_{role}_{name}"));
+        family.set_help(help.trim().to_owned());
+        family.set_field_type(kind);
+        family.mut_metric().push(metric(kind, brick.as_deref(), value));
     }
     families.into_values().collect()
 }
@@ -226,28 +215,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn old_names_stay_beside_the_conventional_ones() {
-        let page = |legacy| {
-            let own = [("apply_us", 1_500_000, "Time."), ("free_bytes", 7, "Space.")].map(sample);
-            let text = prometheus::TextEncoder::new()
-                .encode_to_string(&families("x", own.into(), Scrape { legacy }))
-                .unwrap();
-            Vec::from_iter(
-                text.lines()
-                    .filter(|line| !line.starts_with("# HELP"))
-                    .map(|line| line.replace("brickyard_x_", "")),
-            )
-        };
-        let new = [
-            "# TYPE apply_seconds_total counter",
-            "apply_seconds_total 1.5",
-            "# TYPE free_bytes gauge",
-            "free_bytes 7",
+    fn names_follow_the_conventions_of_prometheus() {
+        let own = [("apply_us", 1_500_000, "Time."), ("free_bytes", 7, "Space.")].map(sample);
+        let text = prometheus::TextEncoder::new().encode_to_string(&families("x", own.into())).unwrap();
+        let lines = text.lines().filter(|line| !line.starts_with("# HELP"));
+        let expected = [
+            "# TYPE brickyard_x_apply_seconds_total counter",
+            "brickyard_x_apply_seconds_total 1.5",
+            "# TYPE brickyard_x_free_bytes gauge",
+            "brickyard_x_free_bytes 7",
         ];
-        assert_eq!(page(false), new);
-        assert_eq!(
-            page(true),
-            [&new[..2], &["# TYPE apply_us gauge", "apply_us 1500000"], &new[2..]].concat()
-        );
+        assert_eq!(Vec::from_iter(lines), expected);
     }
 }

@@ -4,10 +4,10 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
+use cli::launch::scheduler::MasterOptions;
 use cli::process::notify;
 use cli::process::signals::stop_on_signal;
 use cli::provider::ClusterProvider;
-use cli::roles::scheduler::MasterOptions;
 use rustix::process::Signal;
 
 use super::exporter;
@@ -19,13 +19,15 @@ use super::exporter;
 pub fn run(options: MasterOptions) -> Result<ExitCode> {
     options.parent.tie(Signal::KILL)?;
     let root = options.root.context("--root is missing")?;
-    control::init(&root).with_context(|| format!("cannot make the control directory {}", root.display()))?;
+    cli::setup::ensure_mounted(&root)?;
+    scheduler::init(&root)
+        .with_context(|| format!("cannot make the control directory {}", root.display()))?;
     let stop = stop_on_signal()?;
-    let mut config = control::MasterConfig::new(&root);
+    let mut config = scheduler::MasterConfig::new(&root);
     config.hostname = options.host.unwrap_or(config.hostname);
     config.provider = Some(Arc::new(ClusterProvider));
     exporter::serve_in_background(&options.metrics, "master")?;
     notify::ready("see `brickyard master status`");
-    control::master::run(&config, &stop)?;
+    scheduler::master::run(&config, &stop)?;
     Ok(ExitCode::SUCCESS)
 }

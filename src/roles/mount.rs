@@ -37,15 +37,15 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, anyhow, bail};
 use cli::connect::{address, joining};
+use cli::launch::MetricsOptions;
+use cli::launch::mount::{MountArgs, TOKEN_VARIABLE, USAGE, without_token};
 use cli::process::lifecycle::{self, StopSignals};
-use cli::roles::MetricsOptions;
-use cli::roles::mount::{MountArgs, TOKEN_VARIABLE, USAGE, without_token};
 use cli::setup::privileges;
 use cli::term::errors;
 use cli::term::logging::{self, LogFormat, LogOptions};
 use cli::{dirs, println};
 use fs_client::handover::Origin;
-use fs_client::{Client, ClientConfig, ClientSettings, Mount, MountConfig, MountProblem, MountSettings};
+use fs_client::{Client, ClientConfig, Mount, MountConfig, MountProblem};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::time::Instant;
 use wire::net::{Credential, Endpoint, MemoryHub, Net, NetConfig, Role};
@@ -213,19 +213,12 @@ fn mount_config(options: &MountArgs) -> MountConfig {
         dir_sync: options.dir_sync,
         no_symlink_follow: options.no_symlink_follow,
         allow_other: options.allow_other,
+        // A kernel without SELinux would reject the options. mount(8) drops them too.
+        contexts: if Path::new(SELINUX).exists() { options.contexts.clone() } else { Vec::new() },
         allow_non_empty: true,
         threads: options.threads.unwrap_or(defaults.threads),
         ..defaults
     }
-}
-
-fn mount_settings(options: &MountArgs) -> MountSettings {
-    let mut settings = MountSettings::from(mount_config(options));
-    // A kernel without SELinux would reject the options. mount(8) drops them too.
-    if Path::new(SELINUX).exists() {
-        settings.contexts.clone_from(&options.contexts);
-    }
-    settings
 }
 
 /// Changes the options of an existing mount.
@@ -406,21 +399,22 @@ fn network(credential: &Credential, file: &Path) -> Result<Net> {
     Ok(net)
 }
 
-fn client_settings(
-    options: &MountArgs,
-    credential: &Credential,
-    host: &str,
-    mountpoint: &str,
-) -> ClientSettings {
-    let client = credential.identity().node.for_purpose(&format!("mount of {host}: {mountpoint}"));
-    let mut namespaces: Vec<_> = options.namespaces.iter().copied().map(Endpoint::Tls).collect();
-    // The credential lists the servers that came later. A source with none of its addresses may be a restored copy.
+/// The servers of the source, and those that the credential lists since. A source with none of the credential's addresses may
+/// be a restored copy.
+fn with_later_servers(mut namespaces: Vec<Endpoint>, credential: &Credential) -> Vec<Endpoint> {
     let (named, later): (Vec<_>, Vec<_>) =
         credential.namespaces().iter().copied().partition(|saved| namespaces.contains(saved));
     if !named.is_empty() {
         namespaces.extend(later);
     }
-    ClientSettings::from(ClientConfig {
+    namespaces
+}
+
+fn client_config(options: &MountArgs, credential: &Credential, host: &str, mountpoint: &str) -> ClientConfig {
+    let client = credential.identity().node.for_purpose(&format!("mount of {host}: {mountpoint}"));
+    let namespaces =
+        with_later_servers(options.namespaces.iter().copied().map(Endpoint::Tls).collect(), credential);
+    ClientConfig {
         class: options.class,
         streams: options.streams,
         buffers_direct_writes: options.buffer_direct,
@@ -428,13 +422,20 @@ fn client_settings(
         host: host.to_owned(),
         mount: mountpoint.to_owned(),
         ..ClientConfig::for_mount(client, namespaces)
-    })
+    }
 }
 
-fn follow_server_names(client: &Client, options: &MountArgs) {
+/// Lets a mount that has lost its servers look at their names and at its credential again.
+fn follow_servers(client: &Client, options: &MountArgs, credential: &Path) {
     let servers = options.servers.clone();
+    let file = credential.to_owned();
     client.resolve_servers_with(move || {
-        address::resolve(&servers).into_iter().flat_map(|(found, _)| found).map(Endpoint::Tls).collect()
+        let named =
+            address::resolve(&servers).into_iter().flat_map(|(found, _)| found).map(Endpoint::Tls).collect();
+        match Credential::load(&file) {
+            Ok(credential) => with_later_servers(named, &credential),
+            Err(_) => named,
+        }
     });
 }
 
@@ -446,8 +447,8 @@ async fn mount(options: &MountArgs) -> Result<Mounted> {
     let net = network(&credential, &file)?;
     let restrictions = credential.holder().restrictions;
     let mountpoint = options.mountpoint.canonicalize().unwrap_or_else(|_| options.mountpoint.clone());
-    let settings = client_settings(options, &credential, &host, &mountpoint.display().to_string());
-    let client = match tokio::time::timeout_at(until, connect(settings, &net)).await {
+    let config = client_config(options, &credential, &host, &mountpoint.display().to_string());
+    let client = match tokio::time::timeout_at(until, connect(config, &net)).await {
         Ok(connected) => connected
             .with_context(|| format!("cannot open a session with the namespace as {}", file.display()))?,
         Err(_) => {
@@ -460,15 +461,15 @@ async fn mount(options: &MountArgs) -> Result<Mounted> {
             )
         }
     };
-    follow_server_names(&client, options);
+    follow_servers(&client, options, &file);
     let started = async {
         if restrictions.dir.is_some() {
             ensure_inside(&client, &options.root).await?;
         }
         chains::wait(&client, &net, until, options.wait).await?;
-        let mut settings = mount_settings(options);
-        settings.config.read_only |= restrictions.read_only;
-        Ok(Mount::start_with(client.clone(), &options.mountpoint, settings).await?)
+        let mut config = mount_config(options);
+        config.read_only |= restrictions.read_only;
+        Ok(Mount::start(client.clone(), &options.mountpoint, config).await?)
     }
     .await;
     match started {
@@ -502,9 +503,9 @@ async fn ensure_inside(client: &Client, root: &Path) -> Result<()> {
 }
 
 /// Opens a session. It retries after the client's own timeout, because `-o wait` may be longer.
-async fn connect(settings: ClientSettings, net: &Net) -> Result<Client, fs_client::Error> {
+async fn connect(config: ClientConfig, net: &Net) -> Result<Client, fs_client::Error> {
     loop {
-        match Client::connect_with(settings.clone(), net.clone()).await {
+        match Client::connect(config.clone(), net.clone()).await {
             Err(late @ fs_client::Error::Deadline { .. }) => {
                 tracing::info!("cannot open a session yet: {late}; trying again");
             }

@@ -2,8 +2,6 @@
 //!
 //! A removed server reports that and exits, also at each later start (`tests`: `a_removed_member_says_so_and_stops`).
 
-pub mod moving;
-
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -15,12 +13,12 @@ use cli::connect::address::{addresses, ensure_local, reachable};
 use cli::connect::connection::Admin;
 use cli::connect::joining;
 use cli::dirs::namespace_dir::{
-    IDENTITY, Identity, KIND, STATE, UNFINISHED, admin_credential, config, ensure_database, holds_server,
-    new_server_id, open_error, with_servers,
+    self, IDENTITY, Identity, KIND, STATE, UNFINISHED, admin_credential, config, ensure_database,
+    holds_server, new_server_id, open_error, with_servers,
 };
+use cli::launch::MetricsOptions;
+use cli::launch::namespace::{InitOptions, MoveOptions, NamespaceOptions, ServerOptions};
 use cli::process::lifecycle::{self, EXIT_REMOVED, StopSignals};
-use cli::roles::MetricsOptions;
-use cli::roles::namespace::{InitOptions, NamespaceOptions, ServerOptions};
 use cli::term::errors;
 use cli::term::show::counted;
 use cli::{dirs, println};
@@ -37,6 +35,8 @@ use super::renewal;
 const LEADER_WAIT: Duration = Duration::from_secs(5);
 /// The pause between two requests to add this server to the Raft membership.
 const VOTER_PAUSE: Duration = Duration::from_millis(500);
+/// The further pause while the leader cannot reach this server.
+const UNREACHED_PAUSE: Duration = Duration::from_secs(3);
 /// Shifts the clock that join tokens expire by, in seconds. For tests only.
 const CLOCK_OFFSET: &str = "BRICKYARD_TEST_CLOCK_OFFSET_S";
 
@@ -151,6 +151,23 @@ pub fn add(options: &ServerOptions) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Gives a stopped server another address. It tells the others when it starts.
+///
+/// # Errors
+/// The server runs, or its directory cannot be written.
+pub fn move_to(options: &MoveOptions) -> Result<ExitCode> {
+    let listen = reachable(options.listen)?;
+    let others = options.join.as_deref().map(addresses).transpose()?.unwrap_or_default();
+    namespace_dir::move_to(&options.dir, listen, &others)?;
+    println!(
+        "the namespace server in {} is at {listen} now\n\
+         if no server has kept its address, start each brick once with --join {listen}, mount from {listen}, and copy \
+         admin.cred to the administrators again",
+        options.dir.display()
+    );
+    Ok(ExitCode::SUCCESS)
+}
+
 /// Runs a namespace server until SIGTERM or SIGINT.
 ///
 /// # Errors
@@ -203,8 +220,6 @@ pub fn run(options: &NamespaceOptions) -> Result<ExitCode> {
     let mut config = config(dir, &identity, Endpoint::Tls(identity.listen));
     config.cache_bytes = options.cache.unwrap_or(config.cache_bytes);
     config.authority = Some(Arc::new(authority));
-    config.server =
-        Some(ServerConfig::new(identity.number()?, Endpoint::Tls(identity.listen), !identity.joined));
     config.clock_offset_s = match std::env::var(CLOCK_OFFSET) {
         Ok(text) => {
             text.parse().with_context(|| format!("{CLOCK_OFFSET}={text} is not a number of seconds"))?
@@ -214,6 +229,8 @@ pub fn run(options: &NamespaceOptions) -> Result<ExitCode> {
     // The server through which this one joined may be down.
     let named = options.server.join.as_deref().map(addresses).transpose()?.unwrap_or_default();
     let credential = with_servers(credential, named.into_iter().map(Endpoint::Tls));
+    let server = ServerConfig::new(identity.number()?, Endpoint::Tls(identity.listen), !identity.joined);
+    config.server = Some(ServerConfig { hints: credential.namespaces().to_vec(), ..server });
     lifecycle::run(serve(config, credential, options.metrics.clone(), dir, identity))
 }
 
@@ -252,6 +269,14 @@ fn join(dir: &Path, options: &ServerOptions) -> Result<()> {
             ClusterReply::Authority(AuthorityText(pem)) => pem,
             other => bail!("unexpected reply from the namespace: {other:?}"),
         };
+        let authority = Authority::from_pem(&pem)?;
+        if let Some(former) = &options.replace {
+            // This credential is never saved.
+            let own = authority
+                .issue(Role::Admin, NodeId(random_id()?))?
+                .with_namespaces(credential.namespaces().to_vec());
+            servers::remove_if_listed(&Admin::new(&own, options.join.as_deref())?, former).await?;
+        }
         let members = match admin.cluster(ClusterRequest::Servers).await? {
             ClusterReply::Servers(members) => members,
             other => bail!("unexpected reply from the namespace: {other:?}"),
@@ -262,7 +287,7 @@ fn join(dir: &Path, options: &ServerOptions) -> Result<()> {
         let credential = with_servers(credential, members.iter().map(|member| member.endpoint));
         credential.save(&file)?;
         let map = admin.map().await?;
-        Authority::from_pem(&pem)?.save(&dir.join("ca.pem"))?;
+        authority.save(&dir.join("ca.pem"))?;
         let identity = Identity {
             cluster: credential.identity().cluster.to_string(),
             listen,
@@ -287,6 +312,10 @@ async fn become_voter(net: Net, credential: &Credential, dir: &Path, identity: &
             Ok(ClusterReply::Done) => break,
             Ok(ClusterReply::ServerRejected(ServerRejection::TimedOut)) => {
                 tracing::info!("this server is catching up with the leader");
+            }
+            Ok(ClusterReply::ServerRejected(ServerRejection::Down(_))) => {
+                tracing::warn!("{}", servers::unreached(identity.listen));
+                tokio::time::sleep(UNREACHED_PAUSE).await;
             }
             Ok(ClusterReply::ServerRejected(why)) => bail!("{}", servers::rejection_message(&why)),
             Ok(other) => bail!("unexpected reply from the namespace: {other:?}"),

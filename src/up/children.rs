@@ -6,7 +6,7 @@ use std::ffi::OsString;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use cli::roles::up::UpOptions;
+use cli::launch::up::UpOptions;
 use cli::term::errors;
 use cli::term::logging::{LogFormat, LogOptions};
 use fs_client::Client;
@@ -262,7 +262,7 @@ async fn end_jobs(log: &LogOptions, storage: &Storage) -> Result<()> {
     let mut args: Vec<OsString> = vec!["end-jobs".into(), "--spool".into(), spool.into()];
     args.extend(["--grace".into(), format!("{}s", JOB_GRACE.as_secs()).into()]);
     args.extend(log_args(log));
-    let (mut child, limit) = (spawn(&args)?, control::agent::end_jobs_within(JOB_GRACE));
+    let (mut child, limit) = (spawn(&args)?, scheduler::agent::end_jobs_within(JOB_GRACE));
     let status =
         tokio::time::timeout(limit, child.wait()).await.context("the jobs have not ended in time")??;
     anyhow::ensure!(status.success(), "`end-jobs` has ended with {status}; its log is above");

@@ -7,8 +7,8 @@ use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use cli::launch::up::UpOptions;
 use cli::monitor::serve::{ADDRESS, passwords_for};
-use cli::roles::up::UpOptions;
 use cli::term::errors;
 use cli::term::logging::LogOptions;
 use tokio::process::Child;

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use cli::dirs::up_dir::{self, ClusterSize, UpDir};
-use cli::roles::up::{TransportKind, UpOptions};
+use cli::launch::up::{TransportKind, UpOptions};
 use cli::term::logging::LogOptions;
 use cli::term::{errors, output};
 use tokio::signal::unix::{SignalKind, signal};

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
-use cli::roles::up::{TransportKind, UpOptions};
+use cli::launch::up::{TransportKind, UpOptions};
 use wire::net::{Endpoint, check_listen};
 
 use super::storage::brick_address;

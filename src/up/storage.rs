@@ -8,14 +8,15 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use cli::admin::pools::{self, DiskClass};
-use cli::admin::status::health::unavailable;
-use cli::admin::status::{is_removed, rollback_as_text};
+use cli::admin::status::is_removed;
 use cli::connect::connection::Admin;
 use cli::dirs::namespace_dir::open_error;
 use cli::dirs::up_dir::{State, UpDir};
-use cli::roles::up::{TransportKind, UpOptions};
+use cli::launch::up::{TransportKind, UpOptions};
 use fs_client::{Client, ClientConfig, Mount, MountConfig, Sharing};
 use futures_util::future::join_all;
+use health::checks::rollback_message;
+use health::protection::unavailable;
 use store::dir::{self, DirError};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -23,11 +24,12 @@ use wire::id::{BrickId, CallSeq, ChainId, ClusterId, Ino, NodeId};
 use wire::map::ClusterMap;
 use wire::meta::{
     AttrChanges, BrickRejection, ClusterReply, ClusterRequest, ClusterStatus, MetaCall, MetaProtocol,
-    MetaReply, MetaRequest, PoolChange,
+    MetaReply, MetaRequest, Order, PoolChange,
 };
 use wire::net::pki::random_id;
 use wire::net::{CallError, Endpoint, Net, Role};
 use wire::status::Status;
+use wire::version::Added;
 
 use super::credentials::Credentials;
 use crate::roles::brick::worker::OnDemand;
@@ -152,6 +154,7 @@ impl Storage {
             add_bricks(&admin, &namespaces[0], &starting.bricks, &data_dir).await?;
             data_dir.set_ready()?;
             wait_for_chains(&admin, &namespaces[0], &data_dir).await?;
+            accept_one_host(&admin, &namespaces[0]).await?;
             set_disk_classes(&Admin::over(admin.clone(), namespaces.clone())?, &options.disk_classes).await?;
             data_dir.publish_endpoints(&[namespaces[0].to_string()])?;
 
@@ -461,7 +464,7 @@ async fn catch_up(admin: &Net, namespace: &Endpoint, data_dir: &UpDir) -> Result
     loop {
         let status = status(admin, namespace).await?;
         let Some(behind) = &status.rollback else { return Ok(()) };
-        let text = rollback_as_text(status.map.epoch, behind);
+        let text = format!("SET BACK: {}", rollback_message(status.map.epoch, behind));
         if begun.elapsed() >= CATCH_UP && text != logged {
             data_dir.publish_endpoints(&[namespace.to_string()])?;
             tracing::error!(
@@ -479,6 +482,15 @@ async fn status(admin: &Net, namespace: &Endpoint) -> Result<ClusterStatus> {
         ClusterReply::Status(status) => Ok(*status),
         other => bail!("unexpected reply from the namespace: {other:?}"),
     }
+}
+
+/// Accepts that the cluster does not survive the loss of a machine.
+async fn accept_one_host(admin: &Net, namespace: &Endpoint) -> Result<()> {
+    const KIND: &str = "no_redundancy";
+    if !status(admin, namespace).await?.desired.accepted.contains(KIND) {
+        ask(admin, namespace, ClusterRequest::Order(Added(Order::Accept(Added(KIND.to_owned()))))).await?;
+    }
+    Ok(())
 }
 
 /// Whether the namespace was rolled back and still waits for the bricks' state.

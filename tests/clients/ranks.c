@@ -22,6 +22,8 @@ int main(int argc, char **argv) {
         return MPI_Finalize();
     }
     if (*mode) {
+        /* A rank that is still connecting to the last one would fail by itself. */
+        MPI_Barrier(MPI_COMM_WORLD);
         if (rank == size - 1 && !strcmp(mode, "abort")) MPI_Abort(MPI_COMM_WORLD, ABORT_CODE);
         if (rank == size - 1) raise(SIGKILL);
         for (;;) pause();

@@ -98,16 +98,54 @@ impl<'a> Browser<'a> {
         shown.with_context(|| format!("it shows: {page}"))
     }
 
+    /// Waits until a JavaScript expression has this value.
+    pub fn until_equal(&self, expression: &str, wanted: impl Into<Value>) -> Result<()> {
+        let wanted: Value = wanted.into();
+        let mut found = Value::Null;
+        let is_equal = wait::until_true(&format!("{expression} is {wanted}"), LIMIT, || {
+            found = self.eval(expression)?;
+            Ok(found == wanted)
+        });
+        is_equal.with_context(|| format!("it is: {found}"))
+    }
+
+    /// Waits until the tables with these columns have exactly these rows, in any order. Blanks separate a row's cells.
+    pub fn until_rows(&self, columns: &[&str], rows: impl IntoIterator<Item = impl ToString>) -> Result<()> {
+        let mut wanted = Vec::from_iter(rows.into_iter().map(|row| row.to_string()));
+        wanted.sort();
+        let shown = format!(
+            "[...document.querySelectorAll('main > table > tbody > tr')]
+                .map(row => {}.map(column => [...row.cells].find(cell => cell.dataset.label === column)))
+                .filter(cells => cells.every(Boolean))
+                .map(cells => cells.map(cell => cell.innerText.trim()).join(' '))
+                .sort()",
+            json!(columns)
+        );
+        self.until_equal(&shown, wanted)
+    }
+
+    /// Evaluates an expression that loads another page, and waits for that page.
+    fn leave_by(&self, expression: &str) -> Result<()> {
+        self.eval(&format!("(window.isLeft = true, {expression})"))?;
+        self.until_equal("!window.isLeft && document.readyState", "complete")
+    }
+
     /// Clicks the first link with this text, and waits for the page with this heading.
     pub fn follow(&self, text: &str, heading: &str) -> Result<()> {
-        self.eval(&format!(
+        self.leave_by(&format!(
             "[...document.links].find(link => link.innerText.trim().split('\\n')[0] === {}).click()",
             json!(text)
         ))?;
-        wait::until_true(&format!("{text:?} leads to {heading:?}"), LIMIT, || {
-            Ok(self.eval("document.readyState === 'complete' && document.querySelector('h1').innerText")?
-                == heading)
-        })
+        self.until_equal("document.querySelector('h1').innerText", heading)
+    }
+
+    /// Gives these values to the named fields of the page's form, clicks its button, and waits for the answer.
+    pub fn submit(&self, fields: &[(&str, &str)]) -> Result<()> {
+        self.leave_by(&format!(
+            "{}.forEach(([name, value]) => document.forms[0].elements[name].value = value),
+             document.querySelector('form button').click()",
+            json!(fields)
+        ))
     }
 
     /// What the console has logged since the last call.

@@ -15,7 +15,8 @@ use anyhow::{Context, Result, bail, ensure};
 use rustix::mount::UnmountFlags;
 use rustix::process::{Pid, Signal};
 
-use crate::logs::Log;
+use crate::expected::Messages;
+use crate::logs::{Allowed, Log};
 use crate::run::{Done, Run};
 use crate::{still, wait};
 
@@ -23,8 +24,6 @@ use crate::{still, wait};
 const READY_LIMIT: Duration = Duration::from_secs(90);
 /// How long a clean stop may take.
 const STOP_LIMIT: Duration = Duration::from_secs(60);
-/// What only says that the machine was too busy to run us in time: no fault of the product.
-const BUSY_MACHINE: &str = "this process stalled";
 /// What a start after kill -9 may say: the mount was dead, clients and bricks come again.
 const AFTER_CRASH: [&str; 2] = ["unmounting a mount whose process has died", "unclean"];
 /// What master and agent may say in the moment by which they outlive their mount: that they will try later, and nothing else,
@@ -177,14 +176,14 @@ pub fn mounts_below(root: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-/// The binary under test: `BRICKYARD_BIN`, or `brickyard` beside the tests' own directory.
+/// The binary under test: `BRICKYARD_BIN`, or `brickyard` in the nearest directory above the test program that has one.
 pub fn binary() -> Result<PathBuf> {
     let path = match std::env::var_os("BRICKYARD_BIN") {
         Some(path) => PathBuf::from(path),
         None => {
             let me = std::env::current_exe()?;
-            let dir = me.parent().and_then(Path::parent).context("the test program has no directory")?;
-            dir.join("brickyard")
+            let mut places = me.ancestors().map(|dir| dir.join("brickyard"));
+            places.find(|path| path.is_file()).unwrap_or_else(|| me.with_file_name("brickyard"))
         }
     };
     ensure!(
@@ -215,7 +214,7 @@ pub struct Cluster {
     mount: PathBuf,
     process: Option<Child>,
     log: Log,
-    allowed: Vec<String>,
+    allowed: Allowed,
     finished: bool,
     // Last: its drop removes the directories after the process is gone.
     workshop: Workshop,
@@ -240,7 +239,7 @@ impl Cluster {
             mount,
             process: None,
             log: Log::default(),
-            allowed: vec![BUSY_MACHINE.to_owned()],
+            allowed: Allowed::default(),
             finished: false,
             workshop,
         })
@@ -280,7 +279,12 @@ impl Cluster {
 
     /// Announces WARN and ERROR lines that fit: parts in this order, separated by `.*`.
     pub fn allow_log(&mut self, pattern: &str) {
-        self.allowed.push(pattern.to_owned());
+        self.allowed.add(pattern);
+    }
+
+    /// Announces the lines that these kinds of fault cause.
+    pub fn allow_logs(&mut self, faults: &[Messages]) {
+        self.allowed.add_all(faults);
     }
 
     /// The process id of `up`.
@@ -370,9 +374,10 @@ impl Cluster {
 
     /// kill -9: no goodbye; the mount stays, dead. What the next start says about that is expected.
     pub fn kill9(&mut self) -> Result<()> {
-        self.allowed.extend(AFTER_CRASH.map(str::to_owned));
-        self.allowed
-            .extend(WITHOUT_MOUNT.iter().flat_map(|what| MOUNT_DIED.map(|why| format!("{what}.*{why}"))));
+        self.allowed.add_all(&[&AFTER_CRASH]);
+        for what in WITHOUT_MOUNT {
+            MOUNT_DIED.iter().for_each(|why| self.allowed.add(&format!("{what}.*{why}")));
+        }
         self.signal(Signal::KILL)?;
         let status = self.wait_end(STOP_LIMIT)?;
         ensure!(status.signal() == Some(9), "`brickyard up` was gone before the kill: {status}");
@@ -439,7 +444,8 @@ impl Cluster {
 
     /// `brickyard status --json`, parsed.
     pub fn status_json(&self) -> Result<serde_json::Value> {
-        let done = self.command("status")?.arg("--data").arg(&self.data).arg("--json").ok()?;
+        let done =
+            self.command("status")?.arg("--data").arg(&self.data).args(["--json", "--no-mount"]).ok()?;
         serde_json::from_slice(&done.stdout).with_context(|| format!("status is no JSON: {}", done.text()))
     }
 

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 
 use crate::cluster::binary;
+use crate::expected::OUTAGE;
 use crate::hosts::Process;
 use crate::{HostCluster, Shape, metrics, wait};
 
@@ -129,12 +130,12 @@ impl Crowd {
         self.namespace_servers().chain(&self.storage.bricks).map(of).sum()
     }
 
-    /// Stops everything in order. Servers warn while the others restart, so only a panic is a fault.
+    /// Stops everything in order. Servers warn while the others restart.
     pub fn finish(mut self) -> Result<()> {
         for process in self.agents.iter_mut().chain([&mut self.master]).filter(|process| process.runs()) {
             process.stop()?;
         }
-        self.storage.allow_log("WARN");
+        self.storage.allow_logs(&[OUTAGE]);
         self.storage.finish()
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
 
+use crate::expected::{EVICTION, FAILOVER, OUTAGE};
 use crate::hosts::Process;
 use crate::machine::Machine;
 use crate::run::{Done, Run};
@@ -206,6 +207,11 @@ impl Fleet {
         format!("--cred {} --join {}", self.storage.admin_credential().display(), self.storage.namespaces())
     }
 
+    /// Accepts that the cluster does not survive the loss of every machine.
+    pub fn accept_its_size(&self) -> Result<()> {
+        self.storage.admin(&["accept", "no_redundancy"])?.ok().map(drop)
+    }
+
     /// A path on the local disk that is the same on all machines.
     pub fn local(&self, name: &str) -> String {
         self.storage.workshop().path().join(name).display().to_string()
@@ -234,8 +240,9 @@ impl Fleet {
         self.nodes[node].until(&drained(), "no jobs").map(drop)
     }
 
-    /// Stops everything in order. Warnings are expected in these tests, and panics are not.
+    /// Stops everything in order. All logs may have the lines of a failover, and those that `storage` allows.
     pub fn finish(mut self) -> Result<()> {
+        self.storage.allow_logs(&[OUTAGE, EVICTION, FAILOVER]);
         for node in &mut self.nodes {
             for process in [&mut node.agent, &mut node.master] {
                 if process.runs() {
@@ -247,12 +254,11 @@ impl Fleet {
             // 32: after a lost session, the mount had unsynced data that it could not write.
             ensure!([0, 32].contains(&code), "the mount has ended with {code}");
             for process in [&node.agent, &node.master, &node.mount] {
-                let panics = process.log().faults(&["WARN".to_owned(), "ERROR".to_owned()]);
-                ensure!(panics.is_empty(), "{}: {panics:?}", process.name());
+                let faults = process.log().faults(&self.storage.allowed);
+                ensure!(faults.is_empty(), "{}: unannounced lines:\n{}", process.name(), faults.join("\n"));
             }
         }
         self.nodes.clear();
-        self.storage.allow_log("WARN");
         self.storage.finish()
     }
 }

@@ -130,7 +130,7 @@ impl Single {
     /// Stops it. No process may be left, and no warning may have been logged.
     pub fn finish(mut self) -> Result<()> {
         self.node.mount.stop()?;
-        let faults = self.node.mount.log().faults(&[]);
+        let faults = self.node.mount.log().faults(&Default::default());
         ensure!(faults.is_empty(), "{faults:?}");
         self.node.machine.stop()
     }

@@ -19,8 +19,9 @@ use anyhow::{Context, Result, bail, ensure};
 use rustix::process::{Pid, Signal};
 
 use crate::cluster::{Workshop, binary, unmount_below};
+use crate::expected::Messages;
 use crate::hardware::{Hardware, Impairment, ModelDisk};
-use crate::logs::Log;
+use crate::logs::{Allowed, Log};
 use crate::netns::{Host, World};
 use crate::run::{Done, Run};
 use crate::{status, still, wait};
@@ -31,8 +32,6 @@ pub const BRICK_PORT: u16 = 7100;
 const READY_LIMIT: Duration = Duration::from_secs(60);
 const STOP_LIMIT: Duration = Duration::from_secs(60);
 const LEADER_LIMIT: Duration = Duration::from_secs(120);
-/// What only says that the machine was too busy to run us in time: no fault of the product.
-const BUSY_MACHINE: &str = "this process stalled";
 
 /// A process of the product on a host.
 #[derive(Debug)]
@@ -225,6 +224,10 @@ impl Drop for Process {
             let _ = child.kill();
             let _ = child.wait();
         }
+        // This also covers the tests that judge no log.
+        if let Some(line) = self.log.panic().filter(|_| !std::thread::panicking()) {
+            panic!("{}: {line}\n{}", self.name, self.log.tail(40));
+        }
     }
 }
 
@@ -252,7 +255,7 @@ pub struct HostCluster {
     pub mounts: Vec<Process>,
     client: Host,
     mountpoint: PathBuf,
-    allowed: Vec<String>,
+    pub(crate) allowed: Allowed,
     finished: bool,
     hardware: Hardware,
     admin_credential: PathBuf,
@@ -335,7 +338,7 @@ impl HostCluster {
             mounts: Vec::new(),
             client,
             mountpoint,
-            allowed: vec![BUSY_MACHINE.to_owned()],
+            allowed: Allowed::default(),
             finished: false,
             hardware,
             admin_credential,
@@ -628,7 +631,12 @@ impl HostCluster {
 
     /// Announces WARN and ERROR lines that fit: parts in this order, separated by `.*`.
     pub fn allow_log(&mut self, pattern: &str) {
-        self.allowed.push(pattern.to_owned());
+        self.allowed.add(pattern);
+    }
+
+    /// Announces the lines that these kinds of fault cause.
+    pub fn allow_logs(&mut self, faults: &[Messages]) {
+        self.allowed.add_all(faults);
     }
 
     /// Stops everything in good order.

@@ -2,7 +2,7 @@
 //!
 //! A process that is killed runs no guard, and its mounts, networks and directories would stay until the next test sweeps them. So the
 //! program starts itself once more, out of the terminal's reach, and that one sweeps when the first is gone
-//! (`hosts_bootstrap::a_killed_thrashing_leaves_nothing`). It knows the program's descendants by a pipe that they all inherit.
+//! (`slow::setup::bootstrap::a_killed_thrashing_leaves_nothing`). It knows the program's descendants by a pipe that they all inherit.
 
 use std::os::unix::process::{CommandExt, parent_id};
 use std::path::Path;

@@ -125,28 +125,27 @@ fn range(kind: RangeLock, start: i64, length: i64) -> libc::flock {
 
 /// fcntl(F_SETLK): `Ok(false)` if another process holds a lock in the way. Length 0: to the end.
 pub fn try_range_lock(file: &File, kind: RangeLock, start: i64, length: i64) -> io::Result<bool> {
-    let lock = range(kind, start, length);
-    // SAFETY: the call reads one `flock` structure that outlives it.
-    match unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETLK, &lock) } {
-        0 => Ok(true),
-        _ => match io::Error::last_os_error() {
-            error if matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::EACCES)) => Ok(false),
-            error => Err(error),
-        },
+    is_granted(set_lock(file, libc::F_SETLK, range(kind, start, length)))
+}
+
+fn is_granted(attempt: io::Result<()>) -> io::Result<bool> {
+    match attempt {
+        Err(error) if matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::EACCES)) => Ok(false),
+        other => other.map(|()| true),
     }
 }
 
 /// fcntl(F_SETLKW): waits until the lock is given.
 pub fn range_lock(file: &File, kind: RangeLock, start: i64, length: i64) -> io::Result<()> {
-    wait_for_lock(file, libc::F_SETLKW, range(kind, start, length))
+    set_lock(file, libc::F_SETLKW, range(kind, start, length))
 }
 
 /// fcntl(F_OFD_SETLKW): the same of a lock that belongs to the open file, not to the process.
 pub fn ofd_lock(file: &File, kind: RangeLock, start: i64, length: i64) -> io::Result<()> {
-    wait_for_lock(file, libc::F_OFD_SETLKW, range(kind, start, length))
+    set_lock(file, libc::F_OFD_SETLKW, range(kind, start, length))
 }
 
-fn wait_for_lock(file: &File, command: libc::c_int, lock: libc::flock) -> io::Result<()> {
+fn set_lock(file: &File, command: libc::c_int, lock: libc::flock) -> io::Result<()> {
     // SAFETY: the call reads one `flock` structure that outlives it.
     match unsafe { libc::fcntl(file.as_raw_fd(), command, &lock) } {
         0 => Ok(()),
@@ -166,6 +165,19 @@ pub enum LockKind {
 }
 
 impl LockKind {
+    /// All kinds.
+    pub const ALL: [LockKind; 3] = [LockKind::Flock, LockKind::Range, LockKind::OpenFile];
+
+    /// Takes an exclusive lock on the whole file, and returns false if another holder has one.
+    pub fn try_exclusive(self, file: &File) -> io::Result<bool> {
+        let whole = range(RangeLock::Write, 0, 0);
+        is_granted(match self {
+            LockKind::Flock => flock(file, FlockOperation::NonBlockingLockExclusive).map_err(Into::into),
+            LockKind::Range => set_lock(file, libc::F_SETLK, whole),
+            LockKind::OpenFile => set_lock(file, libc::F_OFD_SETLK, whole),
+        })
+    }
+
     /// Takes, converts or releases a lock on the whole file. It waits for other holders.
     pub fn set(self, file: &File, mode: RangeLock) -> io::Result<()> {
         let operation = match mode {

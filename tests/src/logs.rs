@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 
+use crate::expected::Messages;
 use crate::{still, wait};
 
 /// Lines kept; what a test produces beyond is counted but not stored.
@@ -97,20 +98,60 @@ impl Log {
             .with_context(|| self.tail(count))
     }
 
+    /// The first line that reports a panic.
+    pub fn panic(&self) -> Option<String> {
+        self.lock().iter().find(|line| is_panic(&line.text)).map(|line| line.text.clone())
+    }
+
     /// Whether a line of level WARN or ERROR fits the pattern.
     pub fn warned(&self, pattern: &str) -> bool {
         self.lock().iter().any(|line| is_fault(&line.text) && fits(&line.text, pattern))
     }
 
-    /// WARN, ERROR and panic lines that fit none of the `allowed` patterns; without warnings soon after the machine itself stood still.
-    pub fn faults(&self, allowed: &[String]) -> Vec<String> {
+    /// WARN, ERROR and panic lines that are not `allowed`, without the warnings soon after the machine itself stood still.
+    pub fn faults(&self, allowed: &Allowed) -> Vec<String> {
         self.lock()
             .iter()
-            .filter(|line| is_fault(&line.text) && !allowed.iter().any(|pattern| fits(&line.text, pattern)))
+            .filter(|line| is_fault(&line.text) && !allowed.covers(&line.text))
             .filter(|line| !is_excused(&line.text, line.after_still()))
             .map(|line| line.text.clone())
             .collect()
     }
+}
+
+/// The WARN and ERROR lines that a test expects.
+#[derive(Clone, Debug)]
+pub struct Allowed(Vec<String>);
+
+impl Default for Allowed {
+    /// Only the line which says that the host was too busy to run a process in time.
+    fn default() -> Self {
+        Allowed(vec!["this process stalled".to_owned()])
+    }
+}
+
+impl Allowed {
+    /// Adds a pattern, as [`fits`] reads it.
+    ///
+    /// # Panics
+    /// The pattern names no message.
+    pub fn add(&mut self, pattern: &str) {
+        assert!(!fits(" WARN ERROR ", pattern), "{pattern:?} fits every line: name the expected message");
+        self.0.push(pattern.to_owned());
+    }
+
+    /// Adds the messages of some kinds of fault.
+    pub fn add_all(&mut self, faults: &[Messages]) {
+        faults.iter().copied().flatten().for_each(|pattern| self.add(pattern));
+    }
+
+    fn covers(&self, line: &str) -> bool {
+        !is_panic(line) && self.0.iter().any(|pattern| fits(line, pattern))
+    }
+}
+
+fn is_panic(line: &str) -> bool {
+    line.contains("thread '") && line.contains("panicked at")
 }
 
 /// Whether the machine may be the reason for a line of trouble, having stood still for so long before: not for an error, nor for a panic.
@@ -126,7 +167,7 @@ pub fn is_fault(line: &str) -> bool {
     plain.split_whitespace().take(3).any(|word| word == "WARN" || word == "ERROR")
         || plain.contains("\"level\":\"WARN\"")
         || plain.contains("\"level\":\"ERROR\"")
-        || (plain.contains("thread '") && plain.contains("panicked at"))
+        || is_panic(&plain)
 }
 
 /// Whether `line` contains the parts of `pattern`, split at `.*`, in this order, without regard to case.
@@ -172,11 +213,19 @@ mod tests {
         log.push("2026-11-22T10:00:00.2Z  WARN brick: block 7 of chunk 3 is corrupt, repaired".into());
         log.push("2026-11-22T10:00:00.3Z \u{1b}[31mERROR\u{1b}[0m brick: disk gone".into());
         log.push("thread 'main' panicked at src/main.rs:1:1:".into());
-        assert_eq!(log.faults(&[]).len(), 3);
-        let allowed = vec!["corrupt.*repaired".to_owned(), "disk gone".to_owned()];
-        assert_eq!(log.faults(&allowed).len(), 1, "a panic is never announced by another pattern");
+        let mut allowed = Allowed::default();
+        assert_eq!(log.faults(&allowed).len(), 3);
+        allowed.add_all(&[&["corrupt.*repaired", "disk gone", "panicked"]]);
+        assert_eq!(log.faults(&allowed), Vec::from_iter(log.panic()), "no pattern excuses a panic");
         assert!(log.warned("chunk 3.*CORRUPT"));
         assert!(!log.warned("repaired.*corrupt"));
+    }
+
+    #[test]
+    fn a_pattern_has_to_name_a_message() {
+        for pattern in ["", ".*", "WARN", "error"] {
+            assert!(std::panic::catch_unwind(|| Allowed::default().add(pattern)).is_err(), "{pattern:?}");
+        }
     }
 
     /// After the machine stood still for long, a warning is no fault of the product; an error and a panic are.

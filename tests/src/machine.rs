@@ -4,7 +4,7 @@
 //! `/usr/local/bin/brickyard` and `/sbin/mount.brickyard` there, `/srv`, `/mnt`, `/var/lib` and `/var/log` are empty,
 //! with `/srv/brickyard` on the local disk. And somebody who plays systemd: [`Machine::systemctl`].
 //!
-//! 1. Whatever runs on the machine ends with it (`hosts_page::the_admin_page_is_true`, which would leave
+//! 1. Whatever runs on the machine ends with it (`slow::setup::manual::the_admin_page_is_true`, which would leave
 //!    its mounts behind).
 
 use std::collections::BTreeMap;
@@ -32,9 +32,44 @@ pub struct Machine {
     name: String,
     host: Host,
     holder: Child,
+    /// The PID of its real systemd, if it has one.
+    init: Option<u32>,
     dir: PathBuf,
     units: PathBuf,
     services: BTreeMap<String, Process>,
+    /// The sockets of the units that have not said yet that they are ready.
+    starting: BTreeMap<String, UnixDatagram>,
+}
+
+fn socket_path(dir: &Path, unit: &str) -> PathBuf {
+    dir.join(format!("{unit}.notify"))
+}
+
+/// The socket on which a unit reports its state.
+fn listen(dir: &Path, unit: &str) -> Result<UnixDatagram> {
+    // It may be there from the last start.
+    let _ = std::fs::remove_file(socket_path(dir, unit));
+    let socket = UnixDatagram::bind(socket_path(dir, unit))?;
+    socket.set_nonblocking(true)?;
+    Ok(socket)
+}
+
+fn has_said_ready(socket: &UnixDatagram) -> bool {
+    let mut state = [0; 512];
+    socket.recv(&mut state).is_ok_and(|length| state[..length].starts_with(b"READY=1"))
+}
+
+/// Follows the oldest children from a process to one of this name.
+fn descendant(mut pid: u32, name: &str) -> Result<Option<u32>> {
+    loop {
+        let listed =
+            Run::new("pgrep").args(["--oldest", "--list-name", "--parent", &pid.to_string()]).run()?.text();
+        let Some((child, program)) = listed.split_once(' ') else { return Ok(None) };
+        pid = child.parse()?;
+        if program == name {
+            return Ok(Some(pid));
+        }
+    }
 }
 
 impl Machine {
@@ -78,9 +113,11 @@ impl Machine {
             name: name.to_owned(),
             host: host.clone(),
             holder,
+            init: None,
             dir: dir.to_owned(),
             units: Path::new(env!("CARGO_MANIFEST_DIR")).join("../dist/systemd"),
             services: BTreeMap::new(),
+            starting: BTreeMap::new(),
         };
         let mut line = String::new();
         std::io::BufRead::read_line(&mut std::io::BufReader::new(stdout), &mut line)?;
@@ -88,16 +125,42 @@ impl Machine {
         Ok(machine)
     }
 
+    /// A machine with a real systemd, as `tests/package/boot` describes it. The boot goes on after the return.
+    pub fn boot(name: &str, host: &Host, layers: &str, dir: &Path) -> Result<Machine> {
+        let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
+        let console = std::fs::File::create(dir.join("console"))?;
+        let mut command = Command::new("setpriv");
+        command.args(["--pdeathsig", "KILL", "--"]).args(host.enter()).args(["unshare", "--mount"]);
+        command.arg(tests.join("package/boot")).arg(layers).arg(dir);
+        let holder = command.stdin(Stdio::null()).stdout(console).spawn().context("cannot start `boot`")?;
+        let init =
+            wait::until(&format!("systemd runs on {name}"), LIMIT, || descendant(holder.id(), "systemd"));
+        Ok(Machine {
+            name: name.to_owned(),
+            host: host.clone(),
+            holder,
+            init: Some(init?),
+            dir: dir.to_owned(),
+            units: tests.join("../dist/systemd"),
+            services: BTreeMap::new(),
+            starting: BTreeMap::new(),
+        })
+    }
+
+    /// A process that is in its namespaces.
+    fn pid(&self) -> u32 {
+        self.init.unwrap_or(self.holder.id())
+    }
+
     /// What to put before a command so that it runs on this machine.
     pub fn enter(&self) -> Vec<OsString> {
-        let pid = self.holder.id();
-        vec![
-            "nsenter".into(),
-            format!("--net=/proc/{pid}/ns/net").into(),
-            format!("--mount=/proc/{pid}/ns/mnt").into(),
-            format!("--uts=/proc/{pid}/ns/uts").into(),
-            "--".into(),
-        ]
+        let kinds = ["--net", "--mount", "--uts"].into_iter().chain(self.init.map(|_| "--pid"));
+        ["nsenter", &format!("--target={}", self.pid())]
+            .into_iter()
+            .chain(kinds)
+            .chain(["--"])
+            .map(OsString::from)
+            .collect()
     }
 
     /// Its host name.
@@ -117,7 +180,7 @@ impl Machine {
 
     /// The path by which the test reaches an absolute path on it.
     pub fn path(&self, path: &str) -> PathBuf {
-        format!("/proc/{}/root{path}", self.holder.id()).into()
+        format!("/proc/{}/root{path}", self.pid()).into()
     }
 
     /// Signals all its processes except those named.
@@ -198,9 +261,12 @@ impl Machine {
         let mut ended = Vec::new();
         for (unit, service) in &mut self.services {
             match service.try_end()?.map(|status| status.code()) {
-                None => {}
+                None if service.runs() => {}
                 Some(Some(0 | 78)) => ended.push(unit.clone()),
-                Some(_) => drop(service.spawn()?),
+                _ => {
+                    self.starting.insert(unit.clone(), listen(&self.dir, unit)?);
+                    service.spawn()?;
+                }
             }
         }
         self.services.retain(|unit, _| !ended.contains(unit));
@@ -209,6 +275,13 @@ impl Machine {
 
     fn stop_service(&mut self, unit: &str) -> Result<()> {
         let mut service = self.services.remove(unit).context("it does not run")?;
+        // One that has failed, or is not ready, may end in any way.
+        if self.starting.remove(unit).is_some_and(|socket| !has_said_ready(&socket))
+            || service.try_end()?.is_some()
+            || !service.runs()
+        {
+            return Ok(());
+        }
         service.signal(Signal::TERM)?;
         // As systemd does, so that a stopped process gets the signal.
         service.signal(Signal::CONT)?;
@@ -219,6 +292,32 @@ impl Machine {
     }
 
     fn start_service(&mut self, unit: &str) -> Result<()> {
+        self.begin_service(unit)?;
+        let ready = wait::until_true(&format!("{unit} says that it is ready"), LIMIT, || self.is_ready(unit));
+        ready.inspect_err(|_| {
+            if let Some(service) = self.services.remove(unit) {
+                eprintln!("-- log of {}, last lines:\n{}", service.name(), service.log().tail(20));
+            }
+        })
+    }
+
+    /// Whether a unit that runs has said that it is ready. It is an error if it has ended before that.
+    pub fn is_ready(&mut self, unit: &str) -> Result<bool> {
+        let service = self.services.get_mut(unit).context("it does not run")?;
+        if self.starting.get(unit).is_none_or(has_said_ready) {
+            self.starting.remove(unit);
+            return Ok(true);
+        }
+        ensure!(
+            service.try_end()?.is_none() && service.runs(),
+            "Job for {unit} failed:\n{}",
+            service.log().tail(20)
+        );
+        Ok(false)
+    }
+
+    /// Starts a unit, and does not wait for it.
+    pub fn begin_service(&mut self, unit: &str) -> Result<()> {
         ensure!(!self.services.contains_key(unit), "it runs already");
         let (template, instance) = match unit.split_once('@') {
             Some((template, instance)) => (format!("{template}@"), instance),
@@ -235,34 +334,56 @@ impl Machine {
         let line = line.replace("%i", instance);
         let mut words = line.split_whitespace();
         let program = PathBuf::from(words.next().context("an empty ExecStart")?);
-        let notify = self.dir.join(format!("{unit}.notify"));
-        // It may be there from the last start.
-        let _ = std::fs::remove_file(&notify);
-        let socket = UnixDatagram::bind(&notify)?;
-        socket.set_read_timeout(Some(LIMIT))?;
+        self.starting.insert(unit.to_owned(), listen(&self.dir, unit)?);
         let name = format!("{} {unit}", self.name);
         let mut service =
             Process::entering(&name, &self.host, self.enter(), &program, words.map(OsString::from).collect());
-        service.set_env("NOTIFY_SOCKET", &notify.to_string_lossy());
+        service.set_env("NOTIFY_SOCKET", &socket_path(&self.dir, unit).to_string_lossy());
         service.set_env("PATH", PATH);
         service.spawn()?;
-        let mut state = [0; 512];
-        let heard = socket.recv(&mut state);
-        let length =
-            heard.with_context(|| format!("it never said that it is ready:\n{}", service.log().tail(20)))?;
-        ensure!(
-            state[..length].starts_with(b"READY=1"),
-            "it said {:?}",
-            String::from_utf8_lossy(&state[..length])
-        );
         self.services.insert(unit.to_owned(), service);
         Ok(())
     }
 
+    /// Kills all its processes, as a power failure does, and waits for their end.
+    pub fn kill_all(&mut self) -> Result<()> {
+        // Stopped first, so that no process sees another one die.
+        self.signal_all(Signal::STOP, &[]);
+        wait::until_true(&format!("nothing runs on {} any more", self.name), LIMIT, || {
+            self.signal_all(Signal::KILL, &[]);
+            Ok(self.processes().is_empty())
+        })?;
+        self.services.clear();
+        self.starting.clear();
+        Ok(())
+    }
+
+    /// Signals the processes of the units whose names begin with `prefix`.
+    pub fn signal_units(&self, prefix: &str, signal: Signal) -> Result<()> {
+        let mut units = self.services.iter().filter(|(unit, _)| unit.starts_with(prefix));
+        units.try_for_each(|(_, service)| service.signal(signal))
+    }
+
+    /// Signals the processes of `mount` and of its helper.
+    pub fn signal_mounts(&self, signal: Signal) {
+        let is_mount = |pid: &Pid| {
+            let line = std::fs::read(format!("/proc/{}/cmdline", pid.as_raw_pid())).unwrap_or_default();
+            line.split(|byte| *byte == 0)
+                .take(2)
+                .any(|word| word == b"mount" || word.ends_with(b"mount.brickyard"))
+        };
+        for pid in self.processes().into_iter().filter(is_mount) {
+            // It may have ended since it was listed.
+            let _ = rustix::process::kill_process(pid, signal);
+        }
+    }
+
     /// Processes that run on it, but the one that holds its namespaces.
     fn processes(&self) -> Vec<Pid> {
-        let own = |pid: u32| std::fs::read_link(format!("/proc/{pid}/ns/mnt")).ok();
-        let Some(ours) = own(self.holder.id()) else { return Vec::new() };
+        // The units of a real systemd can have their own mounts.
+        let kind = if self.init.is_some() { "pid" } else { "mnt" };
+        let own = |pid: u32| std::fs::read_link(format!("/proc/{pid}/ns/{kind}")).ok();
+        let Some(ours) = own(self.pid()) else { return Vec::new() };
         let Ok(entries) = std::fs::read_dir("/proc") else { return Vec::new() };
         entries
             .flatten()
@@ -290,7 +411,10 @@ impl Drop for Machine {
         }
         self.services.clear();
         self.signal_all(Signal::KILL, &[]);
-        let _ = self.holder.kill();
+        // `boot` cleans up when its systemd has ended.
+        if self.init.is_none() {
+            let _ = self.holder.kill();
+        }
         let _ = self.holder.wait();
     }
 }

@@ -50,7 +50,7 @@ cat >/usr/local/bin/systemctl <<'END'
 #!/bin/sh
 at=/srv/brickyard/systemctl/$$
 mkfifo $at.answer; echo "$*" >$at; mv $at $at.request
-{ read -r code; if [ $code = 0 ]; then cat; else cat >&2; fi; } <$at.answer
+{ read -r code; if [ $code != 1 ]; then cat; else cat >&2; fi; } <$at.answer
 rm $at.answer; exit $code
 END
 chmod +x /usr/local/bin/systemctl
@@ -79,7 +79,12 @@ impl Call {
     /// Lets it print the output, or fail with the error.
     pub fn answer(self, answer: Result<String>) -> Result<()> {
         std::fs::remove_file(&self.request)?;
-        let text = answer.map_or_else(|error| format!("1\n{error:#}\n"), |output| format!("0\n{output}"));
+        let text = match answer {
+            Ok(output) => format!("0\n{output}"),
+            // The state of a unit that is not active goes to the standard output.
+            Err(state) if self.line.starts_with("is-active") => format!("3\n{state}\n"),
+            Err(error) => format!("1\n{error:#}\n"),
+        };
         Ok(std::fs::write(self.request.with_extension("answer"), text)?)
     }
 }

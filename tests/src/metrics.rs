@@ -19,7 +19,7 @@ pub fn page(host: &Host) -> Result<String> {
 /// A counter, such as `brick_calls`, of the mount on a host.
 pub fn of_mount(host: &Host, name: &str) -> Result<u64> {
     let page = page(host)?;
-    let prefix = format!("brickyard_mount_{name} ");
+    let prefix = format!("brickyard_mount_{name}_total ");
     let value = page.lines().find_map(|line| line.strip_prefix(&prefix));
     Ok(value.with_context(|| format!("no counter {name} in:\n{page}"))?.trim().parse()?)
 }

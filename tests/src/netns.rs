@@ -11,7 +11,7 @@
 //! [`ModelLink`] with delay and loss.
 //!
 //! 1. A world ends with its test, by panic too; what a test that was killed left behind is swept by
-//!    the next one (`hosts_bootstrap::a_world_leaves_nothing`).
+//!    the next one (`slow::setup::bootstrap::a_world_leaves_nothing`).
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -28,8 +28,8 @@ use anyhow::{Context, Result, anyhow, ensure};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::hardware::{Hardware, Impairment, ModelLink};
+use crate::kernel;
 use crate::run::{Run, need};
-use crate::{kernel, netlink};
 
 const LIMIT: Duration = Duration::from_secs(20);
 /// Largest packet that TCP hands to a device unless it is told otherwise, in KiB.
@@ -365,23 +365,10 @@ impl Host {
 
     /// Limits what it can send and receive, in Mbit/s each.
     pub fn limit(&self, mbit: u32) -> Result<()> {
-        self.limit_packets(mbit, USUAL_PACKET_KIB)
-    }
-
-    /// The same for a link that [carries](Host::carry_packets) packets of so many KiB.
-    pub fn limit_packets(&self, mbit: u32, kib: u32) -> Result<()> {
-        let how = format!("tbf rate {mbit}mbit burst {}kb latency 50ms", 2 * kib);
+        let how = format!("tbf rate {mbit}mbit burst {}kb latency 50ms", 2 * USUAL_PACKET_KIB);
         self.ends().iter().try_for_each(|(namespace, device)| {
             tc(&format!("-n {namespace} qdisc replace dev {device} root {how}"))
         })
-    }
-
-    /// Has new connections pass its link in packets of up to so many KiB. A limit counts each as the frames of 1,500 bytes that a card would
-    /// make of it, so the link carries the same; but the processors, which play card and switch, have work and a timer for each packet.
-    pub fn carry_packets(&self, kib: u32) -> Result<()> {
-        self.ends()
-            .iter()
-            .try_for_each(|(namespace, device)| netlink::set_packet_bytes(namespace, device, kib << 10))
     }
 
     /// Takes the limit away.

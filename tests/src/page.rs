@@ -21,6 +21,8 @@ pub enum Step {
     Empty(String, String),
     /// The machines that get a new program, from the comment `program MACHINE...`.
     Program(Vec<String>),
+    /// Something that happens to the machines, from the comment `event WORD...`.
+    Event(Vec<String>),
     /// The cluster becomes healthy, from the comment `healthy`.
     Healthy,
 }
@@ -48,6 +50,7 @@ pub fn steps(name: &str) -> Result<Vec<Step>> {
                 [verb, file, to @ ..] if verb == "copy" => Step::Copy(file.clone(), to.to_vec()),
                 [verb, machine, dir] if verb == "empty" => Step::Empty(machine.clone(), dir.clone()),
                 [verb, machines @ ..] if verb == "program" => Step::Program(machines.to_vec()),
+                [verb, what @ ..] if verb == "event" => Step::Event(what.to_vec()),
                 [verb] if verb == "healthy" => Step::Healthy,
                 _ => bail!("{name} has an unknown comment: {line}"),
             });

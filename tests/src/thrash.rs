@@ -29,6 +29,7 @@ use rustix::process::Signal;
 
 use crate::classes::Administered;
 use crate::disks::{self, Filler};
+use crate::expected::{CORRUPTION, EVICTION, FAILED_DISK, FULL_DISK, OUTAGE};
 use crate::hardware::Hardware;
 use crate::logs::Log;
 use crate::run::{Run, need};
@@ -330,7 +331,7 @@ pub fn run_on(
         ensure!(panics.is_empty(), "{} panicked: {panics:?}", process.name());
     }
     // What went wrong was announced by us; anything may be in the logs but a panic.
-    cluster.allow_log("");
+    cluster.allow_logs(&[OUTAGE, EVICTION, CORRUPTION, FAILED_DISK, FULL_DISK]);
     cluster.finish()?;
     Ok(report)
 }

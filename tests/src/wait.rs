@@ -9,12 +9,12 @@ use crate::still;
 /// The longest pause between two polls of a cheap condition.
 const STEP: Duration = Duration::from_millis(20);
 /// The longest pause between two polls of a condition that runs a program.
-const LONGEST_PAUSE: Duration = Duration::from_millis(250);
+const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
 /// The first pauses are short, because most commands end within milliseconds. A condition that runs a program gets at
-/// most a third of a core, because the tests beside it need the rest.
+/// most a ninth of a core, because the tests beside it need the rest.
 fn pause(waited: Duration, poll_took: Duration) -> Duration {
-    (waited / 8).clamp(Duration::from_millis(1), STEP).max(poll_took * 2).min(LONGEST_PAUSE)
+    (waited / 8).clamp(Duration::from_millis(1), STEP).max(poll_took * 8).min(LONGEST_PAUSE)
 }
 
 /// Waits until `condition` gives a value, at most `limit`, without the time in which the machine stood still; the error says `what` did not

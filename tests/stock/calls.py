@@ -379,6 +379,9 @@ def a_mapping_and_the_other_mount_see_each_other(a, b):
     expect((a.pread(mapped, 4, 0), a.load(mapped, 4)), (b"two.", b"two."))
     b.pwrite(plain, b"six", 0)
     eventually(b"six.", a.load, mapped, 4)
+    b.pwrite(plain, b"ten", 0)
+    b.fsync(plain)
+    expect(a.load(mapped, 4), b"ten.")
 
 
 @between_mounts
@@ -426,6 +429,16 @@ def a_removed_pipe_works_while_it_is_open(a, b):
         b.fstatvfs(pipe)
         b.write(pipe, b"text")
         expect(b.read(pipe, 9), b"text")
+
+
+@between_mounts
+def a_removed_file_stays_for_a_path_descriptor(a, b):
+    a.put("file", b"text")
+    held = b.open("file", os.O_PATH)
+    a.unlink("file")
+    # A file that nobody holds is freed after a second.
+    time.sleep(5)
+    expect((b.fstat(held).st_nlink, b.get(f"/proc/self/fd/{held}")), (0, b"text"))
 
 
 @between_mounts
@@ -689,7 +702,7 @@ def allocate_pages(path):
     os.posix_fallocate(os.open(path, os.O_WRONLY), 0, 2 * PAGE)
 
 
-@on_one_mount(["0o777"] * 4)
+@on_one_mount(["0o777"] * 4 + ["0o666"] * 4)
 def a_users_change_clears_the_set_id_bits():
     modes = []
     changes = [
@@ -698,10 +711,11 @@ def a_users_change_clears_the_set_id_bits():
         ("truncate", 1),
         ("allocate_pages",),
     ]
-    for name, *args in changes:
-        put("file", b"text", 0o6777)
-        as_user(name, "file", *args)
-        modes.append(mode_of("file"))
+    for mode in (0o6777, 0o2666):
+        for name, *args in changes:
+            put("file", b"text", mode)
+            as_user(name, "file", *args)
+            modes.append(mode_of("file"))
     return modes
 
 

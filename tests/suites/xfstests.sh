@@ -57,10 +57,10 @@ export FSTYP=fuse
 export FUSE_SUBTYP=.brickyard
 export TEST_DEV=$test
 export TEST_DIR=$work/test
-export TEST_FS_MOUNT_OPTS="-o cred=$credential,log=$work/test.log"
+export TEST_FS_MOUNT_OPTS="-o suid,dev,cred=$credential,log=$work/test.log"
 export SCRATCH_DEV=$scratch
 export SCRATCH_MNT=$work/scratch
-export MOUNT_OPTIONS="-o cred=$credential,log=$work/scratch.log"
+export MOUNT_OPTIONS="-o suid,dev,cred=$credential,log=$work/scratch.log"
 export RESULT_BASE=$report.results
 CONFIG
 (cd "$checkout" && HOST_OPTIONS=$work/config ./check "$@") >"$report" 2>&1

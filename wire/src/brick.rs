@@ -65,7 +65,6 @@ impl BrickCall {
 
 /// A modification of a chunk's bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename = "Change")]
 pub enum WriteOp {
     /// Writes the request's payload at `offset`.
     Write {
@@ -118,7 +117,6 @@ pub struct AbandonedWrite {
 
 /// Identifies a payload that travels down the chain ahead of its write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename = "Feed")]
 pub struct PipelinedPayload {
     /// The head that started the pipeline, and its incarnation.
     pub head: (BrickId, BootId),
@@ -194,13 +192,11 @@ pub struct Span {
     /// The last key of the range.
     pub last: ChunkKey,
     /// How much the reply says about the chunks in the range.
-    #[serde(rename = "wanted")]
     pub detail: SpanDetail,
 }
 
 /// How much a reply says about a [`Span`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename = "Wanted")]
 pub enum SpanDetail {
     /// Nothing: the span is a gap between two others.
     Nothing,
@@ -219,7 +215,6 @@ pub const MAX_TRUNCATIONS: usize = 32;
 
 /// The size to which a brick truncates its chunks of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename = "Cut")]
 pub struct Truncation {
     /// The file.
     pub ino: Ino,
@@ -231,19 +226,16 @@ pub struct Truncation {
 
 /// The result of a [`Truncation`] on one brick.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename = "Trimmed")]
 pub struct Truncated {
     /// Bytes freed in the chunks of which this brick is the head. The sum over all bricks thus counts one copy.
     pub freed_bytes: u64,
     /// The number of chunks that had data past the new size.
-    #[serde(rename = "cut_chunks")]
     pub truncated_chunks: u64,
 }
 
 /// Orders the truncations of a file. A request that has timed out may still be in transit or queued in a brick after a
 /// later one has completed and the file has been rewritten.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename = "TrimOrder")]
 pub struct TruncationOrder {
     /// Increases with each leader of the namespace.
     pub term: u64,
@@ -253,7 +245,6 @@ pub struct TruncationOrder {
 
 /// The reads that a brick serves while it has no contact with the namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename = "LookBack")]
 pub enum StaleRead {
     /// As [`BrickRequest::Read`].
     Read {
@@ -299,7 +290,6 @@ pub enum BrickRequest {
         len: u32,
     },
     /// Client to head: modifies a chunk on all in-sync replicas. -> `Written`
-    #[serde(rename = "Change")]
     #[strum(serialize = "change")]
     Write {
         /// The chain.
@@ -346,7 +336,6 @@ pub enum BrickRequest {
         change: WriteOp,
         /// Set if the payload was sent ahead by [`BrickRequest::Pipeline`]. A replica that lacks it answers
         /// `PayloadMissing`.
-        #[serde(rename = "fed")]
         pipelined: Option<PipelinedPayload>,
     },
     /// Between replicas: removes a chunk that the head no longer has. -> `Done`
@@ -371,12 +360,10 @@ pub enum BrickRequest {
     },
     /// Namespace to brick: frees all data of these files past their new sizes. Size 0 removes every chunk. The request
     /// is idempotent, and its effect is durable before the reply. -> `Truncated`, with an error for each file to retry
-    #[serde(rename = "Trim")]
     #[strum(serialize = "trim")]
     Truncate {
         /// At most [`MAX_TRUNCATIONS`] files. A brick that was down has a pending truncation for every file that was
         /// removed meanwhile, and one request for each would cost more traffic than many writes.
-        #[serde(rename = "cuts")]
         truncations: Vec<Truncation>,
         /// The brick answers [`Status::Busy`] for a file if it has already seen a later truncation of it.
         order: TruncationOrder,
@@ -409,7 +396,6 @@ pub enum BrickRequest {
         max: u32,
     },
     /// Replica to head: asks which version of each chunk is on all replicas. -> `Versions`
-    #[serde(rename = "Settled")]
     #[strum(serialize = "settled")]
     QueryVersions {
         /// The chain.
@@ -420,7 +406,6 @@ pub enum BrickRequest {
         wait: bool,
     },
     /// Replica to head: asks the head to make the replica's copy of a chunk equal to its own. -> `Done`
-    #[serde(rename = "Level")]
     #[strum(serialize = "level")]
     Reconcile {
         /// The chain.
@@ -428,7 +413,6 @@ pub enum BrickRequest {
         /// The chunk.
         key: ChunkKey,
         /// The replica that asks.
-        #[serde(rename = "member")]
         replica: BrickId,
     },
     /// Between replicas: asks for the digests of the 64 KiB pieces of a chunk. -> `Pieces`
@@ -453,7 +437,6 @@ pub enum BrickRequest {
         begin: bool,
     },
     /// As [`BrickRequest::ReadCopy`], for a copy with blocks that no replica can read. -> `Damaged`
-    #[serde(rename = "ReadLeft")]
     #[strum(serialize = "read_left")]
     ReadDamaged {
         /// The chain.
@@ -477,32 +460,27 @@ pub enum BrickRequest {
     },
     /// Reads what the chain held when this brick last had contact with the namespace. A client sends it when it finds
     /// no leader. -> the reply to the inner read, or [`Status::Busy`] if the brick has contact with the namespace
-    #[serde(rename = "LookBack")]
     #[strum(serialize = "look_back")]
     StaleRead {
         /// The chain. The brick may know a later epoch than the caller.
         chain: ChainRef,
         /// The read.
-        #[serde(rename = "look")]
         read: StaleRead,
     },
     /// To the next serving replica: the payload is a segment of a write that the head may still be receiving. The
     /// replica forwards it, and buffers it for the [`BrickRequest::Forward`] that names it. No chunk changes.
     /// -> `Pipelined`
-    #[serde(rename = "Feed")]
     #[strum(serialize = "feed")]
     Pipeline {
         /// The chain.
         chain: ChainRef,
         /// The payload to which the segment belongs.
-        #[serde(rename = "feed")]
         pipelined: PipelinedPayload,
         /// The segment's offset in that payload, in bytes.
         offset: u32,
     },
     /// To a replica, from a brick that has left the chain and is about to free its copy of a chunk. The replica repairs
     /// its corrupt blocks from the payload, which may be empty. -> `Verified`, for the whole chunk after the repair
-    #[serde(rename = "Mend")]
     #[strum(serialize = "mend")]
     Handoff {
         /// The chain.
@@ -529,7 +507,6 @@ pub enum BrickRequest {
     },
     /// To the head, from a replica that is about to send a [`BrickRequest::Drop`] with this version. If the head
     /// recreates the chunk, it must use a higher version. It replies once the chunk has no in-flight write. -> `Done`
-    #[serde(rename = "Spent")]
     #[strum(serialize = "spent")]
     ReserveVersion {
         /// The chain.
@@ -542,7 +519,6 @@ pub enum BrickRequest {
     /// Between replicas: one round of set reconciliation. The receiver describes its chunks of a chain in just enough
     /// detail to find the differences. -> `Spans`, or `Chunks` with the first page after `after` if the spans hold too
     /// many chunks
-    #[serde(rename = "Survey")]
     #[strum(serialize = "survey")]
     CompareSpans {
         /// The chain.
@@ -563,7 +539,6 @@ pub enum BrickRequest {
         max: u32,
     },
     /// From a new head: asks whether the replica has recently removed a chunk that it lacks. -> `Tombstone`
-    #[serde(rename = "IsBuried")]
     #[strum(serialize = "is_buried")]
     HasTombstone {
         /// The chain.
@@ -660,14 +635,12 @@ pub enum BrickReply {
         version: ChunkVersion,
     },
     /// All in-sync replicas have the write in memory.
-    #[serde(rename = "Changed")]
     Written {
         /// The chunk's new version.
         version: ChunkVersion,
         /// The change in the bytes allocated for one replica.
         allocated_delta_bytes: i64,
         /// The replicas that have the write, with their incarnations. The client must commit it on them.
-        #[serde(rename = "members")]
         replicas: Vec<(BrickId, BootId)>,
     },
     /// Every write that this incarnation acknowledged before the request is durable.
@@ -683,7 +656,6 @@ pub enum BrickReply {
         extents: Vec<Extent>,
     },
     /// The result of each truncation, in the order of the request.
-    #[serde(rename = "Trimmed")]
     Truncated(Vec<Result<Truncated, Status>>),
     /// A page of chunks.
     Chunks {
@@ -700,7 +672,6 @@ pub enum BrickReply {
         corrupt_blocks: u32,
     },
     /// The version of each chunk that all replicas have.
-    #[serde(rename = "Settled")]
     Versions {
         /// The versions, in the order of the request. 0 means that the chunk does not exist, and `None` that the head
         /// does not know yet.
@@ -721,7 +692,6 @@ pub enum BrickReply {
     /// The scrubber's progress.
     Scrub(ScrubReport),
     /// The payload is the readable data, with zeros in place of lost blocks.
-    #[serde(rename = "Left")]
     Damaged {
         /// The version that was read.
         version: ChunkVersion,
@@ -729,19 +699,15 @@ pub enum BrickReply {
         lost: Vec<LostBlock>,
     },
     /// The segment is buffered.
-    #[serde(rename = "Fed")]
     Pipelined {
         /// The number of consecutive replicas that have it, starting with the receiver.
-        #[serde(rename = "members")]
         replicas: u8,
     },
     /// The replica lacks the pipelined payload and did nothing. The head must resend the write with its payload.
-    #[serde(rename = "NotFed")]
     PayloadMissing,
     /// The results of the first parts, at least one. The replica skipped the others for lack of time or space.
     Patched(Vec<Result<(), Status>>),
     /// The description of the spans.
-    #[serde(rename = "Surveyed")]
     Spans {
         /// The requested digests, in the order of the request.
         digests: Vec<SpanDigest>,
@@ -753,13 +719,11 @@ pub enum BrickReply {
     Files {
         /// The last chunk of each file among the scanned chunks.
         #[serde(with = "crate::deflated")]
-        #[serde(rename = "lasts")]
         last_chunks: LastChunks,
         /// Whether this is the last page.
         end: bool,
     },
     /// Whether the replica remembers removing the chunk, at that version or a later one.
-    #[serde(rename = "Buried")]
     Tombstone(bool),
     /// A segment of the conversion log, if the brick has it.
     Segment(Added<4, Option<Bytes>>),

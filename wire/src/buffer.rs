@@ -12,10 +12,11 @@
 
 use std::collections::VecDeque;
 use std::ops::{Deref, DerefMut, RangeInclusive};
-use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::LazyLock;
 
 use bytes::{Bytes, BytesMut};
 use memmap2::{Advice, MmapMut};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::chunk::{BLOCK_BYTES, MAX_IO_BYTES};
 
@@ -34,14 +35,20 @@ const SLOT_BYTES: usize = (MAX_IO_BYTES + 2 * BLOCK_BYTES) as usize;
 /// The unused slots. The last one is used next.
 fn free_slots() -> MutexGuard<'static, Vec<&'static mut [u8]>> {
     static FREE: LazyLock<Mutex<Vec<&'static mut [u8]>>> = LazyLock::new(|| Mutex::new(arena()));
-    FREE.lock().unwrap_or_else(PoisonError::into_inner)
+    FREE.lock()
 }
 
 /// Maps the arena for the lifetime of the process. A failure only costs speed.
 fn arena() -> Vec<&'static mut [u8]> {
     let mapped = MmapMut::map_anon(ARENA_BYTES).and_then(|map| map.advise(Advice::HugePage).map(|()| map));
     match mapped {
-        Ok(map) => Box::leak(Box::new(map)).chunks_exact_mut(SLOT_BYTES).rev().collect(),
+        Ok(map) => Box::leak(Box::new(map))
+            .as_chunks_mut::<SLOT_BYTES>()
+            .0
+            .iter_mut()
+            .rev()
+            .map(|slot| &mut slot[..])
+            .collect(),
         Err(error) => {
             tracing::debug!(%error, "buffers have no huge pages");
             Vec::new()
@@ -51,7 +58,7 @@ fn arena() -> Vec<&'static mut [u8]> {
 
 fn spare() -> MutexGuard<'static, Spare> {
     static SPARE: Mutex<Spare> = Mutex::new(Spare::new());
-    SPARE.lock().unwrap_or_else(PoisonError::into_inner)
+    SPARE.lock()
 }
 
 /// At least `len` bytes with arbitrary content.

@@ -68,6 +68,6 @@ mod tests {
         let key = |(ino, index)| ChunkKey { ino: Ino(ino), index };
         let lasts = LastChunks::of(&[(300, 0), (300, 7), (301, 0), (400, 2), (400, 3)].map(key));
         assert_eq!(lasts.keys().collect::<Vec<_>>(), [(300, 7), (301, 0), (400, 3)].map(key));
-        assert_eq!(postcard::to_stdvec(&lasts).unwrap(), [3, 0xac, 2, 7, 1, 0, 99, 3]);
+        assert_eq!(postcard::to_vec(&lasts).unwrap(), [3, 0xac, 2, 7, 1, 0, 99, 3]);
     }
 }

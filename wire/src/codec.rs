@@ -14,6 +14,9 @@
 //!    (`plain_postcard_drops_no_field`).
 //! 3. A decoder rejects a version that this program does not speak (`later_version_is_rejected`).
 
+use std::convert::Infallible;
+
+use postcard::{DeserializerError, SerializerError, UnexpectedEnd};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -23,12 +26,17 @@ use crate::version::{FORMAT_BASE, PROTOCOL_VERSION};
 
 const MARKER: [u8; 10] = [0xFF; 10];
 
+type EncodeError = SerializerError<Infallible, Infallible>;
+
 /// Why a value cannot be encoded or decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
-    /// The bytes are not a value of the type, or the type cannot be encoded.
+    /// The bytes are not a value of the type.
     #[error(transparent)]
-    Invalid(#[from] postcard::Error),
+    Invalid(#[from] DeserializerError<UnexpectedEnd, Infallible>),
+    /// The value cannot be encoded.
+    #[error(transparent)]
+    Unencodable(#[from] EncodeError),
     /// Bytes follow the value.
     #[error("{0} trailing bytes")]
     Trailing(usize),
@@ -38,7 +46,9 @@ pub enum CodecError {
 }
 
 /// Repeats `attempt` in the version that a field asks for, until it ends for another reason.
-fn in_lowest_version<R>(mut attempt: impl FnMut(u16) -> postcard::Result<R>) -> Result<(R, u16), CodecError> {
+fn in_lowest_version<R>(
+    mut attempt: impl FnMut(u16) -> Result<R, EncodeError>,
+) -> Result<(R, u16), CodecError> {
     let mut version = FORMAT_BASE;
     loop {
         match in_version(version, || attempt(version)) {
@@ -71,7 +81,10 @@ pub fn encode_body<T: Serialize + ?Sized>(
     value: &T,
     head: impl Fn(u16) -> Vec<u8>,
 ) -> Result<(Vec<u8>, u16), CodecError> {
-    in_lowest_version(|version| postcard::to_extend(value, head(version)))
+    in_lowest_version(|version| {
+        let mut bytes = head(version);
+        postcard::to_extend(value, &mut bytes).map(|()| bytes)
+    })
 }
 
 /// The lowest version that holds a value.
@@ -79,8 +92,7 @@ pub fn encode_body<T: Serialize + ?Sized>(
 /// # Errors
 /// The value's `Serialize` fails.
 pub fn version_of<T: Serialize + ?Sized>(value: &T) -> Result<u16, CodecError> {
-    let size = |_| postcard::serialize_with_flavor(value, postcard::ser_flavors::Size::default());
-    in_lowest_version(size).map(|(_, version): (usize, u16)| version)
+    in_lowest_version(|_| postcard::serialized_size(value)).map(|(_, version)| version)
 }
 
 /// Splits the result of [`encode`] into its version and its body.
@@ -147,7 +159,7 @@ mod tests {
 
     #[test]
     fn default_fields_keep_the_old_bytes() {
-        let old = postcard::to_stdvec(&Old::Put { size: 300, mode: 7 }).unwrap();
+        let old = postcard::to_vec(&Old::Put { size: 300, mode: 7 }).unwrap();
         assert_eq!(encode(&put(None)).unwrap(), old);
         assert_eq!(decode(&old), Ok(put(None)));
         assert_eq!(version_of(&put(None)), Ok(3));
@@ -169,8 +181,8 @@ mod tests {
 
     #[test]
     fn plain_postcard_drops_no_field() {
-        assert!(postcard::to_stdvec(&put(Some(9))).is_err());
-        assert!(postcard::to_stdvec(&New::Seal(Added(()))).is_err());
+        assert!(postcard::to_vec(&put(Some(9))).is_err());
+        assert!(postcard::to_vec(&New::Seal(Added(()))).is_err());
         // The failure leaves nothing behind for the next value.
         assert_eq!(version_of(&put(None)), Ok(3));
     }

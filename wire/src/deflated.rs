@@ -24,7 +24,7 @@ enum Form<T> {
 }
 
 pub fn serialize<T: Serialize, S: Serializer>(list: &T, to: S) -> Result<S::Ok, S::Error> {
-    let plain = postcard::to_stdvec(list).map_err(S::Error::custom)?;
+    let plain = postcard::to_vec(list).map_err(S::Error::custom)?;
     let deflated =
         (MIN_BYTES..=MAX_HEADER_BYTES).contains(&plain.len()).then(|| compress_to_vec(&plain, LEVEL));
     // The length prefix of the compressed bytes takes at most three bytes.
@@ -58,8 +58,8 @@ mod tests {
         #[test]
         fn lists_round_trip_and_never_grow(entry in prop::collection::vec(any::<u8>(), 0..400), times in 1usize..9) {
             let header = Header(entry.repeat(times));
-            let bytes = postcard::to_stdvec(&header).unwrap();
-            prop_assert!(bytes.len() <= 1 + postcard::to_stdvec(&header.0).unwrap().len());
+            let bytes = postcard::to_vec(&header).unwrap();
+            prop_assert!(bytes.len() <= 1 + postcard::to_vec(&header.0).unwrap().len());
             prop_assert!(bytes.len() <= entry.len() + MIN_BYTES);
             prop_assert!(postcard::from_bytes::<Header>(&bytes[..bytes.len() - 1]).is_err());
             prop_assert_eq!(postcard::from_bytes(&bytes), Ok(header));
@@ -78,9 +78,8 @@ mod tests {
     #[test]
     fn oversize_list_is_rejected_on_both_sides() {
         let header = Header(vec![0; MAX_HEADER_BYTES]);
-        assert!(Frame::new(postcard::to_stdvec(&header).unwrap()).check().is_err());
-        let bomb =
-            Form::<()>::Deflated(compress_to_vec(&postcard::to_stdvec(&header.0).unwrap(), LEVEL).into());
-        assert!(postcard::from_bytes::<Header>(&postcard::to_stdvec(&bomb).unwrap()).is_err());
+        assert!(Frame::new(postcard::to_vec(&header).unwrap()).check().is_err());
+        let bomb = Form::<()>::Deflated(compress_to_vec(&postcard::to_vec(&header.0).unwrap(), LEVEL).into());
+        assert!(postcard::from_bytes::<Header>(&postcard::to_vec(&bomb).unwrap()).is_err());
     }
 }

@@ -10,9 +10,10 @@
 //!    locks (`stopped_runtime_drops_future_on_another_thread`).
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Handle;
 
 type Work = Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -30,7 +31,7 @@ struct Started {
 
 impl Started {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn spawn(&self, work: Work) {

@@ -46,7 +46,6 @@ use crate::rate_limit::BackgroundRate;
 
 /// A 64-bit hash of a cluster map that is stable across versions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename = "MapMark")]
 pub struct MapFingerprint(pub u64);
 
 impl MapFingerprint {
@@ -323,7 +322,10 @@ mod tests {
 
     /// A map that uses every field of 0.1.0.
     fn map() -> ClusterMap {
-        let mut map = ClusterMap { epoch: MapEpoch(70_000), ..ClusterMap::new(ClusterId([1; 16]), 2) };
+        let mut map = ClusterMap {
+            epoch: MapEpoch(70_000),
+            ..ClusterMap::with_version(ClusterId([1; 16]), 2, crate::version::FORMAT_BASE)
+        };
         let v4 = SocketAddr::from(([10, 77, 0, 2], 7100));
         let v6 = SocketAddr::from(([0xfd00, 0, 0, 0, 0, 0, 0, 2], 443));
         for (brick, endpoint) in [
@@ -370,7 +372,7 @@ mod tests {
     #[test]
     fn fingerprints_are_golden() {
         assert_eq!(
-            MapFingerprint::of(&ClusterMap::new(ClusterId([1; 16]), 2)),
+            MapFingerprint::of(&ClusterMap::with_version(ClusterId([1; 16]), 2, crate::version::FORMAT_BASE)),
             MapFingerprint(0x210e_54d4_3059_e05d)
         );
         assert_eq!(MapFingerprint::of(&map()), MapFingerprint(0x96a1_699a_151c_6140));

@@ -9,10 +9,10 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::hash::Hash;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{Ino, MapEpoch, NodeId, SessionId};
@@ -168,21 +168,17 @@ impl Verifier {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Runs `check`, unless `item` has passed it before.
 fn check_once<T: Clone + Eq + Hash>(
     passed: &Mutex<HashSet<T>>,
     item: &T,
     check: impl FnOnce() -> Result<(), CredentialError>,
 ) -> Result<(), CredentialError> {
-    if lock(passed).contains(item) {
+    if passed.lock().contains(item) {
         return Ok(());
     }
     check()?;
-    let mut passed = lock(passed);
+    let mut passed = passed.lock();
     if passed.len() >= MAX_VERIFIED {
         passed.clear();
     }

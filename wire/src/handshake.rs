@@ -22,10 +22,6 @@ use serde::{Deserialize, Serialize};
 use crate::id::{ClusterId, NodeId, ParseIdError};
 pub use crate::version::PROTOCOL_VERSION;
 
-// Programs that were written against 0.2.0 use this name.
-#[doc(hidden)]
-pub use self::HandshakeRejection as Refusal;
-
 /// Begins every hello and every answer.
 pub const MAGIC: [u8; 4] = *b"BRYD";
 /// The longest hello or answer.
@@ -145,7 +141,6 @@ pub struct Hello {
 
 /// Why a server rejects a caller. The `theirs` fields describe the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename = "Refusal")]
 pub enum HandshakeRejection {
     /// The server belongs to another cluster.
     OtherCluster {
@@ -235,8 +230,8 @@ fn encode(version: u16, body: &impl Serialize) -> Vec<u8> {
     out.extend_from_slice(&MAGIC);
     out.extend_from_slice(&version.to_le_bytes());
     // Encoding plain numbers into a vector cannot fail. If it did, the peer would reject the message as malformed.
-    match postcard::to_extend(body, out) {
-        Ok(out) => out,
+    match postcard::to_extend(body, &mut out) {
+        Ok(()) => out,
         Err(_) => MAGIC.to_vec(),
     }
 }

@@ -53,8 +53,9 @@ impl Secret {
 
 impl fmt::Display for HostToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let bytes = postcard::to_extend(&(self.may_administer, &self.servers), self.token.to_bytes());
-        write_checked(f, HOST_TOKEN_PREFIX, &bytes.map_err(|_| fmt::Error)?)
+        let mut bytes = self.token.to_bytes();
+        postcard::to_extend(&(self.may_administer, &self.servers), &mut bytes).map_err(|_| fmt::Error)?;
+        write_checked(f, HOST_TOKEN_PREFIX, &bytes)
     }
 }
 

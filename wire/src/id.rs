@@ -43,7 +43,8 @@ macro_rules! number_id {
 
 number_id!(
     /// An inode number: never reused, equal to the FUSE node id.
-    Ino(u64), "inode number"
+    Ino(u64),
+    "inode number"
 );
 impl Ino {
     /// The root directory; FUSE fixes its node id at 1.
@@ -52,79 +53,97 @@ impl Ino {
 
 number_id!(
     /// The owner of locks within a session: the kernel's lock owner.
-    LockOwner(u64), "lock owner"
+    LockOwner(u64),
+    "lock owner"
 );
 number_id!(
     /// An open file within a session. Closing it releases the locks that were taken through it.
-    LockHandle(u64), "open file"
+    LockHandle(u64),
+    "open file"
 );
 number_id!(
     /// The index of an entry in the change journal. Indexes are consecutive, equal on all namespace servers, and
     /// never reused.
-    JournalIndex(u64), "index of the change journal"
+    JournalIndex(u64),
+    "index of the change journal"
 );
 number_id!(
     /// Counts lock grants: a later grant has a higher number. A program can use it as a fencing token.
-    LockGeneration(u64), "lock generation"
+    LockGeneration(u64),
+    "lock generation"
 );
 
 number_id!(
     /// A brick: one directory or disk that holds chunks.
-    BrickId(u32), "brick number"
+    BrickId(u32),
+    "brick number"
 );
 number_id!(
     /// A chain: an ordered group of bricks that hold the same chunks.
-    ChainId(u32), "chain number"
+    ChainId(u32),
+    "chain number"
 );
 number_id!(
     /// A placement group: an ordered list of chains that hold the fragments of the same stripes.
-    GroupId(u32), "group number"
+    GroupId(u32),
+    "group number"
 );
 number_id!(
     /// The version of a chain's membership. It increases with every change.
-    ChainEpoch(u64), "chain epoch"
+    ChainEpoch(u64),
+    "chain epoch"
 );
 number_id!(
     /// The version of the cluster map. It increases with every change.
-    MapEpoch(u64), "map epoch"
+    MapEpoch(u64),
+    "map epoch"
 );
 number_id!(
     /// The version of a chain table. A file's layout refers to one table.
-    TableVersion(u32), "table version"
+    TableVersion(u32),
+    "table version"
 );
 number_id!(
     /// A pool: the chains with one redundancy on one class of disks. Never reused.
-    PoolId(u16), "pool number"
+    PoolId(u16),
+    "pool number"
 );
 number_id!(
     /// The session of one mount or other client with the namespace. Never reused.
-    SessionId(u64), "session number"
+    SessionId(u64),
+    "session number"
 );
 number_id!(
     /// The sequence number that a caller gives to a request. Together with the session it identifies the request, so
     /// that a retry can return the first result.
-    CallSeq(u64), "call number"
+    CallSeq(u64),
+    "call number"
 );
 number_id!(
     /// An incarnation of a process, drawn at random at each start. A brick whose boot id has changed may have lost
     /// its uncommitted writes.
-    BootId(u64), "boot id"
+    BootId(u64),
+    "boot id"
 );
 number_id!(
     /// The version of a chunk. The head of its chain increases it by one with each write.
-    ChunkVersion(u64), "chunk version"
+    ChunkVersion(u64),
+    "chunk version"
 );
 number_id!(
     /// A position in a directory listing. It stays valid while entries are added and removed.
-    DirCookie(u64), "directory cookie"
+    DirCookie(u64),
+    "directory cookie"
 );
 number_id!(
     /// Counts the grants of a file's write lease. A file starts at 0, the grant to its creator.
-    DataVersion(u64), "data version"
+    DataVersion(u64),
+    "data version"
 );
 number_id!(
     /// A snapshot. It is drawn from the inode numbers, so it is above every inode in the snapshot and equals none.
-    SnapshotId(u64), "snapshot number"
+    SnapshotId(u64),
+    "snapshot number"
 );
 
 macro_rules! uuid_id {
@@ -169,16 +188,19 @@ macro_rules! uuid_id {
 
 uuid_id!(
     /// The permanent id of a cluster. Printed as 32 hexadecimal digits.
-    ClusterId, "cluster id"
+    ClusterId,
+    "cluster id"
 );
 uuid_id!(
     /// The id of a brick directory's contents, drawn when it is formatted. It distinguishes a replacement disk from
     /// the old one with the same brick id.
-    StoreId, "store id"
+    StoreId,
+    "store id"
 );
 uuid_id!(
     /// The holder of a certificate.
-    NodeId, "node id"
+    NodeId,
+    "node id"
 );
 
 impl NodeId {

@@ -68,6 +68,8 @@ pub struct MergeTask {
     pub upper: Layer,
     /// The destination, which takes the source's blocks.
     pub lower: Layer,
+    /// No file shows the layers from this offset on.
+    pub end: Since<6, Option<u64>>,
 }
 
 impl MergeTask {
@@ -93,6 +95,8 @@ pub struct ConvertTask {
     pub data: Since<5, Ranges>,
     /// The holes of the lowest source, if that is coded.
     pub holes: Since<5, Holes>,
+    /// The [known holes](crate::meta::Attr::known_holes) of the sources, if they have a lost chain.
+    pub known_holes: Since<6, Ranges>,
 }
 
 /// Decodes the fragments of one position of a group that a chain lacks, and writes them to that chain.
@@ -115,7 +119,7 @@ pub struct JobReport {
     pub outcome: JobOutcome,
 }
 
-/// The state of a job. All but `Running` are final.
+/// The state of a job. All but `Running` and `Stalled` are final.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JobOutcome {
     /// The job continues. A worker reports this every few seconds, and so learns that a job is cancelled.
@@ -137,12 +141,14 @@ pub enum JobOutcome {
     },
     /// The worker gives up, for this reason. It never gives up a merge, whose requests only a fence can stop.
     Failed(String),
+    /// A merge or a pruning cannot go on, for this reason. The worker keeps it, and can take another job in its place.
+    Stalled(Added<6, String>),
 }
 
 impl JobOutcome {
     /// Whether the worker has stopped.
     pub fn is_final(&self) -> bool {
-        !matches!(self, Self::Running { .. })
+        !matches!(self, Self::Running { .. } | Self::Stalled(_))
     }
 }
 

@@ -25,10 +25,6 @@ use serde::{Deserialize, Serialize};
 use crate::handshake::Role;
 use crate::id::{BrickId, ClusterId, NodeId};
 
-// Programs that were written against 0.2.0 use this name.
-#[doc(hidden)]
-pub use self::JoinRejection as JoinRefusal;
-
 /// The version of the join protocol.
 ///
 /// | version | since | why |
@@ -217,7 +213,6 @@ pub enum JoinAnswer {
 
 /// Why the namespace rejects a join request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[serde(rename = "JoinRefusal")]
 pub enum JoinRejection {
     /// The token never existed, or expired so long ago that the namespace has deleted it.
     #[error("the cluster does not know this join token; make one with `brickyard token`")]
@@ -286,7 +281,8 @@ pub enum JoinMessageError {
 pub fn encode(message: &impl Serialize) -> Result<Vec<u8>, JoinMessageError> {
     let mut out = JOIN_MAGIC.to_vec();
     out.extend_from_slice(&JOIN_VERSION.to_le_bytes());
-    postcard::to_extend(message, out).map_err(|_| JoinMessageError::Malformed)
+    postcard::to_extend(message, &mut out).map_err(|_| JoinMessageError::Malformed)?;
+    Ok(out)
 }
 
 /// Decodes a request or an answer.

@@ -12,18 +12,20 @@
 //!    (`unresponsive_server_is_suspected_at_once`).
 //! 5. A session's long poll is slow by design, so it causes no probe. It ends when another server answers one of the
 //!    caller's other requests as the leader (`long_poll_probes_nobody_and_follows_the_leader`).
+//! 6. A server of another cluster counts as unreachable. Only if all known servers are such, the caller has the wrong
+//!    addresses or the wrong credential, and gives up (`server_of_another_cluster_is_passed_over`).
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use crate::id::{CallSeq, MapEpoch};
 use crate::meta::{ClusterReply, ClusterRequest, FsRequest, MetaCall, MetaProtocol, MetaReply, MetaRequest};
-use crate::net::{CallError, Endpoint, Net};
+use crate::net::{CallError, Endpoint, Net, NetError};
 use crate::status::{Advice, Status};
 
 /// How long a request waits before the caller probes the other servers. An election takes about as long.
@@ -46,6 +48,8 @@ struct State {
     turn: usize,
     /// The last server at which a request timed out, unless it has replied since.
     suspect: Option<Endpoint>,
+    /// The addresses at which another cluster has answered last.
+    foreign: Vec<Endpoint>,
 }
 
 impl State {
@@ -77,6 +81,7 @@ impl NamespaceServers {
             known,
             turn: 0,
             suspect: None,
+            foreign: Vec::new(),
         };
         NamespaceServers {
             state: Mutex::new(state),
@@ -86,7 +91,7 @@ impl NamespaceServers {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// The server for the next request. `None` if no server was configured.
@@ -150,7 +155,23 @@ impl NamespaceServers {
         if is_from_leader && *self.leader.borrow() != Some(server) && self.target() == Some(server) {
             self.leader.send_replace(Some(server));
         }
-        answer.inspect_err(|failed| self.record_failure(server, failed))
+        let answer = answer.inspect_err(|failed| self.record_failure(server, failed));
+        let is_foreign = matches!(&answer, Err(CallError::Net(error)) if error.is_other_cluster());
+        let are_all_foreign = self.record_cluster(server, is_foreign);
+        match answer {
+            Err(error) if are_all_foreign => {
+                Err(NetError::Tls { to: server, detail: error.to_string() }.into())
+            }
+            answer => answer,
+        }
+    }
+
+    /// Notes whether another cluster has answered at an address. Returns whether that holds for all (rule 6).
+    fn record_cluster(&self, server: Endpoint, is_foreign: bool) -> bool {
+        let mut state = self.state();
+        state.foreign.retain(|known| *known != server);
+        state.foreign.extend(is_foreign.then_some(server));
+        is_foreign && state.known.iter().all(|known| state.foreign.contains(known))
     }
 
     /// Returns when another server than `of`, which has just been sent a request, should be the target.

@@ -27,6 +27,7 @@ pub mod buffer;
 pub mod chunk;
 pub mod codec;
 pub mod coded;
+pub mod data_map;
 mod deflated;
 pub mod durability;
 pub mod eager;
@@ -35,6 +36,7 @@ mod endpoint;
 pub mod fair;
 pub mod fingerprint;
 pub mod frame;
+#[cfg(any(test, feature = "testing"))]
 pub mod fuzz;
 pub mod grant;
 pub mod handshake;
@@ -58,6 +60,7 @@ mod pinned;
 pub mod publish;
 pub mod ranges;
 pub mod rate_limit;
+#[cfg(any(test, feature = "testing"))]
 pub mod schema;
 pub mod status;
 pub mod timing;

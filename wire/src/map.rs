@@ -29,7 +29,7 @@ use crate::id::{
 };
 use crate::io_limit::IoLimit;
 use crate::rate_limit::BackgroundRate;
-use crate::version::{FORMAT_BASE, Since};
+use crate::version::{FORMAT_BASE, OLDEST_VERSION, PROTOCOL_VERSION, Since, TooOld};
 
 pub use crate::coded::Code;
 pub use change::MapChange;
@@ -37,10 +37,6 @@ pub use compact::CompactTables;
 pub use outdated::{Epochs, MissedWrites};
 pub use pools::{DEFAULT_NAME, Group, MAX_COPIES, MAX_POOLS, Pool, PoolRecord, Pools, Redundancy};
 pub use tolerance::Tolerance;
-
-// Programs that were written against 0.2.0 use these names.
-#[doc(hidden)]
-pub use self::{Replica as Member, ReplicaState as MemberState};
 
 /// The most credentials that a cluster can revoke. Each takes 16 bytes of the map.
 pub const MAX_REVOKED: usize = 10_000;
@@ -53,7 +49,6 @@ pub const ROLLBACK_EPOCH_GAP: u64 = 1 << 20;
 
 /// The state of one brick in one chain, modelled on the public target states of 3FS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename = "MemberState")]
 pub enum ReplicaState {
     /// The replica holds all acknowledged writes, and accepts reads and writes.
     Serving,
@@ -74,7 +69,6 @@ pub enum ReplicaState {
 
 /// One replica of a chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename = "Member")]
 pub struct Replica {
     /// The brick.
     pub brick: BrickId,
@@ -201,8 +195,13 @@ fn serialize_finalized<S: Serializer>(version: &Since<4, Option<u16>>, to: S) ->
 }
 
 impl ClusterMap {
-    /// The map of a cluster without bricks.
+    /// The map of a cluster without bricks, at this program's version.
     pub fn new(cluster: ClusterId, replicas: u8) -> Self {
+        Self::with_version(cluster, replicas, PROTOCOL_VERSION)
+    }
+
+    /// The map of a cluster without bricks, at a cluster version.
+    pub fn with_version(cluster: ClusterId, replicas: u8, version: u16) -> Self {
         Self {
             cluster,
             epoch: MapEpoch(1),
@@ -216,12 +215,21 @@ impl ClusterMap {
             reign: 0,
             compact_tables: CompactTables::default(),
             revoked: BTreeSet::new(),
-            finalized: Since(None),
+            finalized: Since((version > FORMAT_BASE).then_some(version)),
             pools: Since::default(),
             missed: Since::default(),
             background: Since::default(),
             io_limits: Since::default(),
         }
+    }
+
+    /// Checks that this program can work under the map. Its own leaders raise an older version before they serve, so only a
+    /// leader of the previous release sends such a map.
+    ///
+    /// # Errors
+    /// The cluster version is below [`OLDEST_VERSION`].
+    pub fn check_version(&self) -> Result<(), TooOld> {
+        if self.version() < OLDEST_VERSION { Err(TooOld(self.version())) } else { Ok(()) }
     }
 
     /// The cluster version. No program sends or stores anything that a later protocol version has added.

@@ -5,7 +5,6 @@
 
 use crate::layer::{Layer, Placement};
 use crate::map::{ClusterMap, Epochs};
-use crate::version::LOSS_DETECTION;
 
 impl ClusterMap {
     /// Whether any chain may have old bytes of a layer of this size.
@@ -17,9 +16,6 @@ impl ClusterMap {
 
     /// The [`Layer::written`] of a layer of this size after a write under this map.
     pub fn written_now(&self, layer: &Layer, size: u64) -> Epochs {
-        if self.version() < LOSS_DETECTION {
-            return Epochs::default();
-        }
         let first = if self.has_outdated(layer, size) { layer.written.first } else { self.epoch };
         Epochs { first, last: self.epoch }
     }
@@ -34,7 +30,6 @@ mod tests {
     #[test]
     fn only_layers_that_were_written_in_a_gap_are_outdated() {
         let mut map = ClusterMap::new(ClusterId([1; 16]), 2);
-        map.raise_version(LOSS_DETECTION);
         map.add_table(vec![ChainId(1), ChainId(2)]);
         let gap = Epochs { first: MapEpoch(10), last: MapEpoch(20) };
         map.missed.gaps.insert(ChainId(2), vec![gap]);

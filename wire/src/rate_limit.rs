@@ -1,8 +1,8 @@
 //! The limits of background work: the fixed rate of each kind of work, and the administrator's limit on all of it.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
@@ -93,12 +93,12 @@ struct Pace(Mutex<Option<Instant>>);
 
 impl Pace {
     fn reset(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.0.lock() = None;
     }
 
     async fn passed(&self, bytes: u64, bytes_per_second: u64) {
         let until = {
-            let mut paid = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut paid = self.0.lock();
             let nanoseconds = u128::from(bytes) * 1_000_000_000 / u128::from(bytes_per_second.max(1));
             let now = Instant::now();
             let next = paid.unwrap_or(now).max(now) + Duration::from_nanos(nanoseconds as u64);

@@ -3,8 +3,8 @@
 //! A [`Schema`] has one line for each struct and each enum variant that a type can contain. Postcard writes
 //! fields by position and variants by index, so equal lines mean equal bytes.
 //!
-//! A type appears under its serde name, without its module. Moving it, or renaming it with `#[serde(rename)]`, changes
-//! no line (`renamed_type_keeps_its_serde_name`).
+//! A type appears under its serde name, without its module, so moving it changes no line
+//! (`a_type_appears_under_its_serde_name`).
 //!
 //! Each protocol version has its own pinned file. The file of a released version is frozen: a type may differ from it
 //! only in a [`Since`](crate::version::Since) field or an [`Added`](crate::version::Added) variant
@@ -157,8 +157,8 @@ fn check(file: &Path, version: u16, add: Describe) -> Result<(), String> {
         [] => Ok(()),
         changes => Err(format!(
             "a released encoding has changed:\n{}\nMake a new field a Since<{PROTOCOL_VERSION}, T>. Put a new variant \
-             last, with an Added<{PROTOCOL_VERSION}, T>. If only a name has changed, keep the old one with \
-             #[serde(rename)].",
+             last, with an Added<{PROTOCOL_VERSION}, T>. If only a name has changed, change it in the pinned \
+             files too.",
             changes.join("\n")
         )),
     }
@@ -480,7 +480,7 @@ Result<u8, bool> #1 Err bool";
     }
 
     #[test]
-    fn renamed_type_keeps_its_serde_name() {
+    fn a_type_appears_under_its_serde_name() {
         #[derive(Deserialize)]
         #[serde(rename = "OldId")]
         struct Id(u8);

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::endpoint::Endpoint;
 use crate::id::{ChainEpoch, ChunkVersion, MapEpoch};
-use crate::version::{Added, DISK_HEALTH};
+use crate::version::Added;
 
 /// What the caller should do about a [`Status`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -131,10 +131,8 @@ pub enum Status {
 }
 
 impl Status {
-    /// The answer of an overloaded service, as the callers of this cluster version understand it.
-    pub fn overloaded(cluster_version: u16) -> Status {
-        if cluster_version >= DISK_HEALTH { Status::Overloaded(Added(())) } else { Status::Busy }
-    }
+    /// The answer of an overloaded service.
+    pub const OVERLOADED: Status = Status::Overloaded(Added(()));
 
     /// How the caller should react.
     pub fn advice(self) -> Advice {

@@ -22,12 +22,12 @@ const _: () = assert!(LEASE.as_millis() * 11 <= LEASE_AT_LEADER.as_millis() * 10
 /// not wait for them.
 pub const LEASE_RESUMABLE: Duration = Duration::from_secs(60);
 
-/// How long the leader keeps a removed inode that was leased, or that is under 1 MiB. Assumes that a client reports
-/// within this time that it uses the inode. Otherwise calls on it fail with `ESTALE` ("Loss with an error").
+/// How long the leader keeps a removed inode. Assumes that a client reports within this time that it uses the inode.
+/// Otherwise calls on it fail with `ESTALE` ("Loss with an error").
 pub const USE_REPORTED_WITHIN: Duration = Duration::from_secs(1);
 
-/// The same for any other removed file, which only the remover can be using unreported. The time is short because the
-/// file still counts toward its quotas.
+/// The time to report the use of a file of 1 MiB or more that was not leased, and of whose removal all mounts have heard.
+/// It is short because the file still counts toward its quotas.
 pub const OWN_USE_REPORTED_WITHIN: Duration = Duration::from_millis(100);
 
 /// Assumes that a request is applied within this time, or never. Otherwise a change whose reply was lost can outdate
@@ -45,6 +45,10 @@ const _: () = assert!(2 * LIST_LIFETIME.as_secs() <= RETIRED_LAYER_LIFETIME.as_s
 /// Assumes that the kernel's release arrives within this time after the last `close` of an open file. Otherwise another
 /// machine can be refused a lock of a program that has exited ("Loss with an error").
 pub const RELEASED_WITHIN: Duration = Duration::from_millis(250);
+
+/// How long an `fsync` or a `close` waits for other mounts to drop their pages of the file. The mapping on a slower mount
+/// shows the old bytes for up to a second more ("After a stall or a suspend").
+pub const PAGES_DROPPED_WITHIN: Duration = Duration::from_secs(1);
 
 /// A disk that serves a request within this time is never reported as slow.
 pub const SLOW_DISK_ABOVE: Duration = Duration::from_millis(100);

@@ -2,9 +2,10 @@
 //! with a breakdown of its waits.
 
 use std::cell::RefCell;
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use prometheus::{HistogramVec, register_histogram_vec};
 use tracing::Instrument;
 
@@ -79,7 +80,7 @@ impl Drop for Request {
         if total < SLOW || EXPECTED_SLOW.contains(operation) {
             return;
         }
-        let mut logged = LOGGED.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged = LOGGED.lock();
         if logged.0.is_some_and(|at| at.elapsed() < LOG_PAUSE) {
             logged.1 += 1;
             return;

@@ -3,15 +3,6 @@
 //! The *cluster version* is the protocol version in the cluster map. It rises only when the administrator finalizes an
 //! upgrade. Until then, programs send and store only what the previous release can read.
 //!
-//! | version | release | what it adds |
-//! |---|---|---|
-//! | 1 | 0.1.0 | the first |
-//! | 2 | none | file leases and clones |
-//! | 3 | 0.2.0 | changes of the map, compact tables, revocation |
-//! | 4 | 0.3.0 | the cluster version, and every [`Since<4, _>`](Since) and [`Added<4, _>`](Added) |
-//! | 5 | 0.4.0 | every [`Since<5, _>`](Since) and [`Added<5, _>`](Added) |
-//! | 6 | 0.5.0 | every [`Since<6, _>`](Since) and [`Added<6, _>`](Added) |
-//!
 //! 1. A released field or variant is never removed, moved or changed (`pinned::every_message_is_pinned`).
 //! 2. A new field is a [`Since`]. A new variant goes to the end of its enum and contains an [`Added`].
 //! 3. A sender sets such a field, or uses such a variant, only if the cluster version allows it.
@@ -26,95 +17,56 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 pub const PROTOCOL_VERSION: u16 = 6;
 /// The version of the last release. Its encodings are frozen.
 pub const RELEASED_VERSION: u16 = 5;
-/// The oldest version that this program speaks.
-pub const OLDEST_VERSION: u16 = 3;
+/// The oldest version that this program speaks and serves at. A leader raises a lower cluster version to it.
+pub const OLDEST_VERSION: u16 = 5;
 /// The version of a value without a marker, and of a map that names none. The numbers of stored formats count from it, so
 /// it never changes.
 pub const FORMAT_BASE: u16 = 3;
-/// From this cluster version on, the trash keeps removed directories.
-pub const TRASH_KEEPS_DIRECTORIES: u16 = 4;
-/// Since this version a rename waits for the data of other clients, and the loss of a writer changes the file's ctime.
-pub const ORDERED_DATA: u16 = 4;
 
-/// From this version on, mounts follow the leader's clock, and the status names clocks that are off.
-pub const CLUSTER_CLOCK: u16 = 4;
-/// From this version on, the reply to a session's renewal has the leader's clock and the namespace servers.
-pub const RENEWAL_NEWS: u16 = 4;
-/// From this version on, `fallocate` reserves quota.
-pub const RESERVATIONS: u16 = 4;
-
-/// From this cluster version on, bricks demand [access grants](crate::grant) from restricted clients.
-pub const ACCESS_GRANTS: u16 = 4;
-/// From this cluster version on, a removal or rename carries a [`KernelCheck`](crate::meta::KernelCheck).
-pub const CHECKED_REMOVALS: u16 = 4;
-/// From this cluster version on, a change of an inode can depend on its [`Ownership`](crate::meta::Ownership).
-pub const CHECKED_OWNERSHIP: u16 = 4;
-/// From this cluster version on, a recall names the [changed entries](crate::meta::ChangedEntries) of a directory, and
-/// a lookup can lease only the entry.
-pub const NAMED_RECALLS: u16 = 4;
-/// From this cluster version on, one request lists or delegates many directories, and a grant leaves the requester its
-/// read lease.
-pub const DIRECTORY_BATCHES: u16 = 4;
-/// From this cluster version on, files can have [layers](crate::layer), and a client cancels the writes that it has
-/// abandoned before it releases its lease.
-pub const LAYERS: u16 = 4;
-/// From this cluster version on, directories can be [volumes](crate::meta::volume), which have snapshots.
-pub const SNAPSHOTS: u16 = 4;
-/// From this cluster version on, a cluster can have several [pools](crate::map::Pool), and storage classes.
-pub const POOLS: u16 = 4;
-/// From this cluster version on, files know [where they have data](crate::meta::Attr::data), and the map knows
-/// [which writes a chain has missed](crate::map::MissedWrites).
-pub const LOSS_DETECTION: u16 = 5;
-/// From this cluster version on, a rebuild writes the decodable blocks of a stripe that has lost others, and a chain
-/// keeps its job while it is [incomplete](crate::job::JobStatus::incomplete).
-pub const PARTIAL_REBUILDS: u16 = 5;
-/// From this cluster version on, only a [forced](crate::meta::DesiredState::forced) drain moves data so that it survives
-/// the loss of fewer hosts.
-pub const KEPT_HOSTS: u16 = 5;
-/// From this cluster version on, a coded layer has [holes](crate::layer::Holes), and the bricks free the bytes of a sealed
-/// layer that [no user shows](crate::job::PruneTask).
-pub const LEAN_LAYERS: u16 = 5;
-/// From this cluster version on, bricks and namespace servers report the health of their disks, and a service can answer
-/// [`Overloaded`](crate::status::Status::Overloaded).
-pub const DISK_HEALTH: u16 = 5;
-/// From this cluster version on, the namespace accepts [orders](crate::meta::Order) for hosts and for background work.
-pub const ORDERS: u16 = 5;
-/// From this cluster version on, large bricks get more chains, and a new file is striped over a limited number of them.
-pub const SMALL_CHAINS: u16 = 5;
-/// From this cluster version on, repairs and the change journal scale with the size of the namespace.
-pub const SCALED_UPKEEP: u16 = 5;
-/// From this cluster version on, a mount reports the inodes that its kernel holds without an open file, and follows
-/// [moved directories](crate::meta::Move).
-pub const HELD_INODES: u16 = 5;
-/// From this cluster version on, a brick reports its [`DiskShare`](crate::meta::DiskShare).
-pub const DISK_SHARES: u16 = 5;
-/// From this cluster version on, an [`Ownership`](crate::meta::Ownership) can name the permission bits.
-pub const CHECKED_PERMISSIONS: u16 = 5;
-/// From this cluster version on, the trash keeps the times and the `user.*` attributes of directories.
-pub const TRASH_KEEPS_ATTRIBUTES: u16 = 5;
-/// From this cluster version on, every namespace server knows [host tokens](crate::host_token).
-pub const HOST_TOKENS: u16 = 5;
-/// From this cluster version on, a class can [keep small files](crate::meta::Class::keep_below) in its pool for new data.
-pub const SMALL_FILE_RULE: u16 = 5;
-/// From this cluster version on, a mount can measure the [space of snapshots](crate::meta::volume::Descent), and a
-/// snapshot inherits no data of a file that it lacks.
-pub const SNAPSHOT_SPACE: u16 = 5;
-/// From this cluster version on, mounts and bricks report their [load](crate::meta::load).
-pub const LOAD: u16 = 5;
-/// From this cluster version on, a request names the [user](crate::fair::Requester) that it serves.
-pub const USER_TURNS: u16 = 5;
 /// From this cluster version on, a [trash rule](crate::meta::TrashRule) or a volume can allow early deletion.
 pub const FREES_EARLY: u16 = 6;
 /// From this cluster version on, join tokens record their [purpose](crate::meta::TokenPurpose), and can be listed and
 /// revoked.
 pub const TOKEN_REVOCATION: u16 = 6;
+/// From this cluster version on, a flush can keep a file's ctime and raise its [change counter](crate::meta::Attr::changes).
+pub const CHANGE_COUNTER: u16 = 6;
+/// From this cluster version on, a volume can [free the name](crate::meta::volume::VolumeInfo::is_name_free) `.snapshots`.
+pub const FREE_NAME: u16 = 6;
+/// From this cluster version on, a file knows its [last writer](crate::meta::FileVersions::writer).
+pub const LAST_WRITER: u16 = 6;
+/// From this cluster version on, mounts learn of [all removed inodes](crate::meta::Moves::removed).
+pub const REMOVAL_NEWS: u16 = 6;
+/// From this cluster version on, a mount can hold a [lock delegation](crate::meta::LockKind::Delegation).
+pub const LOCK_DELEGATIONS: u16 = 6;
+/// From this cluster version on, the leader takes [deposits](crate::meta::Deposit) of delegated operations.
+pub const DEPOSITS: u16 = 6;
+/// From this cluster version on, a writer can have other mounts [drop their pages](crate::meta::LeaseRequest::DropPages).
+pub const PAGE_RECALLS: u16 = 6;
+/// From this cluster version on, mounts [drain their buffers](crate::meta::LeaseRecalls::drains) before a snapshot.
+pub const DRAINS: u16 = 6;
+/// From this cluster version on, a job knows where its layers have no data, and can be [stalled](crate::job::JobOutcome::Stalled).
+pub const JOB_EXTENTS: u16 = 6;
+/// From this cluster version on, a [rollback](crate::meta::volume::ROLLBACK_PREFIX) can exceed quotas, and the hold of a
+/// [command](crate::meta::volume::IN_USE_PREFIX) lapses.
+pub const SAFE_ROLLBACKS: u16 = 6;
+/// From this cluster version on, bricks report their [devices](crate::meta::Device), a credential follows its host's name, and
+/// the credential of a removed or replaced disk is revoked.
+pub const HOST_EVENTS: u16 = 6;
+/// From this cluster version on, the administrator can [accept findings](crate::meta::DesiredState::accepted), the status
+/// names credentials that will expire, and data can get its second copy by itself.
+pub const VERDICT: u16 = 6;
+
+/// A cluster version below [`OLDEST_VERSION`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the cluster version is {0}, and this program needs {OLDEST_VERSION}: run `brickyard upgrade finalize` with the program of \
+     0.4.0, or follow \"Offline upgrade\" in docs/admin/upgrades.md"
+)]
+pub struct TooOld(pub u16);
 
 /// The release that speaks this version as its newest.
 pub fn release_of(version: u16) -> Option<&'static str> {
     match version {
-        1 => Some("0.1.0"),
-        3 => Some("0.2.0"),
-        4 => Some("0.3.0"),
         5 => Some("0.4.0"),
         PROTOCOL_VERSION => Some(env!("CARGO_PKG_VERSION")),
         _ => None,

@@ -19,11 +19,11 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use trees::{Flags, MAX_DEPTH, Node, split};
 
 use super::failures::{Failures, Scope};
 use super::workspace::{child, find, may_be_omitted};
 use crate::Monitor;
-use crate::fs::{Flags, MAX_DEPTH, Node, split};
 use crate::volume::{Change, Changes, Diff};
 
 /// The changes of both volumes since their common snapshot.

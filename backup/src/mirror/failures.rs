@@ -10,11 +10,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use serde::{Deserialize, Serialize};
+use trees::{Bytes, Node};
 
 use super::workspace::{self, Workspace};
 use crate::Monitor;
-use crate::encoding::Bytes;
-use crate::fs::Node;
 
 const FORMAT: u32 = 1;
 const PREFIX: &str = "failures-";

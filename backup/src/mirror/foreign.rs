@@ -8,11 +8,11 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
+use trees::Node;
 
 use super::update::Goal;
 use super::verify::summary;
 use super::workspace::may_be_omitted;
-use crate::fs::Node;
 
 /// One of the paths that another process has changed since the interrupted run began. `target` is the target's top
 /// directory.

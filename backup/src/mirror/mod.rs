@@ -35,10 +35,10 @@ mod update;
 mod verify;
 mod workspace;
 
-use std::fmt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
+use trees::Node;
 
 pub use holds::{Hold, Role};
 pub use switch::{forget, promote};
@@ -47,7 +47,6 @@ pub(crate) use unfinished::take_between_runs;
 pub use update::Work;
 
 use crate::Monitor;
-use crate::fs::{MAX_DEPTH, Node};
 use crate::volume::{self, Changes, Diff, Snapshot, Volume, unique_name};
 use counterparts::Divergence;
 use failures::Failures;
@@ -101,16 +100,6 @@ pub struct Report {
     pub differences: Option<u64>,
     /// The number of settings that a promotion could not apply.
     pub unapplied: u64,
-}
-
-/// The error for an entry that lies too deep.
-#[derive(Debug)]
-struct TooDeep;
-
-impl fmt::Display for TooDeep {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "the path has more than {MAX_DEPTH} components")
-    }
 }
 
 /// Makes the target equal to the source as it is now. It first finishes an interrupted run. The monitor gets the entries

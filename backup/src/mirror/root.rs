@@ -7,10 +7,11 @@ use std::ffi::OsStr;
 
 use anyhow::{Context, Result};
 use rustix::fs::{self, Mode};
+use trees::workspace::is_private;
+use trees::{Attributes, Flags, Node};
 
 use super::failures::Failures;
-use super::workspace::{self, Workspace, is_private, remove};
-use crate::fs::{Attributes, Flags, Node};
+use super::workspace::{self, Workspace, remove};
 
 /// The name of the directory in the workspace.
 const STAND_IN: &str = "root";
@@ -29,7 +30,7 @@ pub(super) fn attributes(root: &Node) -> Result<Attributes> {
 pub(super) fn close(workspace: &Workspace) -> Result<()> {
     let close = || -> Result<()> {
         fs::chmod(workspace.directory.handle(), Mode::RWXU)?;
-        let root = Node::new(workspace.root.fd.try_clone()?)?;
+        let root = workspace.root.reopen()?;
         if stand_in(&root)?.is_some() {
             return Ok(());
         }

@@ -5,10 +5,10 @@
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use trees::Node;
 
 use super::root;
 use super::workspace::{self, Workspace};
-use crate::fs::Node;
 use crate::settings::{NOT_RECORDED, Settings};
 
 const FILE: &str = "settings.json";

@@ -4,6 +4,7 @@
 //!    (`a_promotion_undoes_an_unfinished_run`).
 
 use anyhow::{Context, Result, ensure};
+use trees::Node;
 
 use super::counterparts::Divergence;
 use super::failures::Failures;
@@ -12,7 +13,6 @@ use super::update::{self, Goal};
 use super::workspace::Workspace;
 use super::{Report, keep_discarded, root, settings, start};
 use crate::Monitor;
-use crate::fs::Node;
 use crate::settings::NOT_RECORDED;
 use crate::volume::{self, Changes, Snapshot, Volume, unique_name};
 

@@ -24,13 +24,13 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use rustix::io::Errno;
+use trees::{Attributes, Flags, Node, check_depth};
 
 use super::counterparts::{Counterpart, Counterparts, Divergence};
 use super::failures::{Failures, Scope};
+use super::root;
 use super::workspace::{self, Workspace, is_omitted, remove};
-use super::{TooDeep, root};
 use crate::Monitor;
-use crate::fs::{self, Attributes, Flags, MAX_DEPTH, Node};
 use crate::volume::{Diff, Volume};
 
 /// The most files that stay open for their `fsync`. A mount writes their data meanwhile, and commits it together.
@@ -212,7 +212,7 @@ impl Update<'_> {
             }
             return Ok(None);
         };
-        ensure!(slot.path.iter().count() <= MAX_DEPTH, TooDeep);
+        check_depth(slot.path)?;
         if let Some(found) = &found {
             ensure!(!found.is_mounted_in(slot.parent)?, "a mount hides it in the target");
         }
@@ -284,7 +284,7 @@ impl Update<'_> {
         };
         let from = original.open_for_reading()?;
         let file = File::options().write(true).open(copy.handle())?;
-        let patched = fs::patch(&from, &file, &ranges, &mut |bytes| self.count(bytes));
+        let patched = trees::copy::patch(&from, &file, &ranges, &mut |bytes| self.count(bytes));
         let attributes = match &patched {
             Ok(()) => attributes,
             Err(error) if is_fatal(error) => return patched,
@@ -302,7 +302,7 @@ impl Update<'_> {
         let previous =
             self.goal.since.context("there is no last copy")?.target.old_root.get(&pair.old_path)?;
         ranges.push(file.metadata()?.len()..previous.meta.len());
-        fs::patch(&previous.open_for_reading()?, file, &union(ranges), &mut |_| Ok(()))?;
+        trees::copy::patch(&previous.open_for_reading()?, file, &union(ranges), &mut |_| Ok(()))?;
         Attributes::of_source(&previous)
     }
 
@@ -335,7 +335,7 @@ impl Update<'_> {
         }
         if !original.meta.is_file() {
             remove(slot.parent, slot.name)?;
-            let copy = fs::copy_special(original, slot.parent, slot.name)?;
+            let copy = trees::copy::copy_special(original, slot.parent, slot.name)?;
             self.offer_links(original, inode, &copy)?;
             return self.set_attributes(slot.path, &copy, &attributes);
         }
@@ -346,8 +346,9 @@ impl Update<'_> {
         remove(directory, name)?;
         let from = original.open_for_reading()?;
         let size = original.meta.len();
-        let (copy, ()) =
-            fs::create_file(directory, name, |to| fs::fill(&from, to, size, &mut |bytes| self.count(bytes)))?;
+        let (copy, ()) = trees::copy::create_file(directory, name, |to| {
+            trees::copy::fill(&from, to, size, &mut |bytes| self.count(bytes))
+        })?;
         if has_previous {
             remove(slot.parent, slot.name)?;
             directory.rename(name, slot.parent, slot.name)?;

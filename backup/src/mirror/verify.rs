@@ -7,21 +7,20 @@
 //!    (`a_verification_finds_what_no_diff_shows`).
 
 use std::collections::{BTreeSet, HashMap};
-use std::fs::{File, Metadata};
+use std::fs::Metadata;
 use std::ops::Range;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use trees::compare::have_same_bytes;
+use trees::{Attributes, DirectHandle, Node, TooDeep, check_depth};
 
 use super::failures::{Failures, Scope};
+use super::root;
 use super::workspace::{child, find};
-use super::{TooDeep, root};
 use crate::Monitor;
-use crate::fs::{Attributes, DirectHandle, MAX_DEPTH, Node, next_data};
 use crate::volume::Changes;
-
-const BUFFER_BYTES: u64 = 1 << 20;
 
 /// The differences between two trees, apart from the known ones.
 pub(super) fn everything(
@@ -49,7 +48,7 @@ pub(super) fn changes(
     let mut comparison = Comparison::new(Some(during), known, monitor);
     for change in during.diff.changed.values() {
         let path = &change.new_path;
-        if known.covers(path) || path.iter().count() > MAX_DEPTH {
+        if known.covers(path) || check_depth(path).is_err() {
             continue;
         }
         let (Some(original), Some(copy)) = (find(original, path)?, find(copy, path)?) else { continue };
@@ -95,7 +94,7 @@ impl<'a> Comparison<'a> {
             return Ok(());
         }
         match (child(original_parent, path)?, child(copy_parent, path)?) {
-            (Some(_), _) if path.iter().count() > MAX_DEPTH => {
+            (Some(_), _) if check_depth(path).is_err() => {
                 self.report(path, Scope::Entry, &TooDeep.to_string())
             }
             (Some(original), Some(copy)) => {
@@ -201,33 +200,11 @@ impl<'a> Comparison<'a> {
             let range = range.start..range.end.min(copy.meta.len());
             let one = direct[0].for_range(&range).unwrap_or(&one);
             let other = direct[1].for_range(&range).unwrap_or(&other);
-            if !self.has_same_range(one, other, range)? {
+            if !have_same_bytes(one, other, range, &mut |bytes| self.monitor.compared(bytes))? {
                 return Ok(false);
             }
         }
         Ok(true)
-    }
-
-    /// It skips the holes that both files have.
-    fn has_same_range(&mut self, one: &File, other: &File, range: Range<u64>) -> Result<bool> {
-        let mut offset = range.start;
-        loop {
-            let data = [next_data(one, offset..range.end)?, next_data(other, offset..range.end)?];
-            let Some(data) = data.into_iter().flatten().min_by_key(|data| data.start) else {
-                return Ok(true);
-            };
-            for start in data.clone().step_by(BUFFER_BYTES as usize) {
-                let length = BUFFER_BYTES.min(data.end - start);
-                let (mut expected, mut found) = (vec![0; length as usize], vec![0; length as usize]);
-                one.read_exact_at(&mut expected, start)?;
-                other.read_exact_at(&mut found, start)?;
-                if expected != found {
-                    return Ok(false);
-                }
-                self.monitor.compared(length);
-            }
-            offset = data.end;
-        }
     }
 
     fn report(&mut self, path: &Path, scope: Scope, what: &str) {

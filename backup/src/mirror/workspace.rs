@@ -5,7 +5,7 @@
 //! 3. Nothing that is removed from the directory goes to a trash (`a_target_shows_no_work_of_its_mirror`).
 
 use std::ffi::{OsStr, OsString};
-use std::fs::{File, Metadata};
+use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use rustix::fs::{self, AtFlags, FlockOperation, Mode, OFlags, XattrFlags};
 use rustix::io::Errno;
+use trees::workspace::{disable_trash, is_private};
+use trees::{Flags, Node, TRASH, is_trash};
 
-use crate::fs::{Flags, Node, TRASH, is_trash};
-use crate::settings::TRASH_RULE_XATTR;
 use crate::volume::random_digits;
 
 /// The name of the directory in the target's root.
@@ -27,8 +27,6 @@ const POOL_PREFIX: &str = "pool-";
 const REMOVAL_DEPTH: usize = 64;
 /// Makes a mount reject this process's changes once its lock has ended (`docs/user/locks.md`).
 const GUARD_XATTR: &str = "user.brickyard.lock.guard";
-/// Lists the trash rules of the whole cluster.
-const TRASH_RULES_XATTR: &str = "user.brickyard.trash.all";
 /// How long a run waits for the lock. The kernel releases that of a killed process in the background.
 const LOCK_PATIENCE: Duration = Duration::from_secs(2);
 const LOCK_PAUSE: Duration = Duration::from_millis(50);
@@ -97,37 +95,12 @@ impl Drop for Workspace {
     }
 }
 
-/// Invariant 3. A cluster without trash rules gets none, because the first one makes all its removals slower.
-fn disable_trash(directory: &Node) -> Result<(), Errno> {
-    let has = |attribute: &str| match fs::getxattr(directory.handle(), attribute, &mut [0_u8; 1][..]) {
-        Ok(length) => Ok(length > 0),
-        Err(Errno::RANGE) => Ok(true),
-        Err(Errno::NODATA | Errno::NOTSUP) => Ok(false),
-        Err(error) => Err(error),
-    };
-    if has(TRASH_RULE_XATTR)? || !has(TRASH_RULES_XATTR)? {
-        return Ok(());
-    }
-    match fs::setxattr(directory.handle(), TRASH_RULE_XATTR, b"off", XattrFlags::empty()) {
-        // The cluster has as many rules as it can have. The copy matters more than a tidy trash.
-        Err(Errno::NOSPC) => Ok(()),
-        set => set,
-    }
-}
-
 /// An exclusive mount has no guards, because its locks cannot be lost.
 fn optional(result: Result<(), Errno>) -> Result<(), Errno> {
     match result {
         Err(Errno::NODATA | Errno::NOTSUP) => Ok(()),
         result => result,
     }
-}
-
-/// Whether only the user of this process can enter a directory.
-pub(super) fn is_private(directory: &Metadata) -> bool {
-    directory.is_dir()
-        && directory.uid() == rustix::process::geteuid().as_raw()
-        && directory.mode() & 0o077 == 0
 }
 
 /// The workspace of a volume or of a snapshot, unless a user has made it, or a promotion has opened it.
@@ -186,7 +159,7 @@ pub(super) fn child(parent: &Node, path: &Path) -> io::Result<Option<Node>> {
 
 /// The inode at a path below the root of a volume or of a snapshot, unless it is omitted.
 pub(super) fn find(root: &Node, path: &Path) -> io::Result<Option<Node>> {
-    let mut node = Node::new(root.fd.try_clone()?)?;
+    let mut node = root.reopen()?;
     let mut walked = std::path::PathBuf::new();
     for name in path {
         walked.push(name);

@@ -3,11 +3,11 @@
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use trees::{Node, split};
 
 use super::plan::{self, Step, read_plan, staged_place};
 use super::{CURRENT, FILES, Overflow, PARTIAL, VERSIONS, Version};
 use crate::Monitor;
-use crate::fs::{Node, split};
 
 /// `previous` is the version that `current/` held before the plan. `overflow` is the table after it.
 pub(super) fn plan(

@@ -9,10 +9,9 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use trees::{Bytes, Node, sync_unless_local};
 
 use crate::Monitor;
-use crate::encoding::Bytes;
-use crate::fs::{Node, sync_unless_local};
 
 const INDEX: &str = "index";
 /// In `incoming`, the files that replace their namesakes in the index.

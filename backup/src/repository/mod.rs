@@ -19,6 +19,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use rustix::fs::{self, FlockOperation, Mode};
 use rustix::io::Errno;
+use trees::{Node, Syncer, sync_unless_local};
 
 pub(crate) use index::Index;
 pub(crate) use overflow::Overflow;
@@ -28,7 +29,6 @@ pub(crate) use state::{Position, Series, State};
 pub use version::Version;
 
 use crate::Monitor;
-use crate::fs::{Node, Syncer, sync_unless_local};
 use crate::settings::Settings;
 
 /// The newest version, as a plain tree.
@@ -39,15 +39,14 @@ pub(crate) const VERSIONS: &str = "versions";
 pub(crate) const FILES: &str = "files";
 /// In [`INCOMING`], the pass's copies of entries with several links, named by the inode numbers of their sources.
 pub(crate) const LINKS: &str = "links";
-/// The [`Settings`] of each version that has them. Releases up to 0.3.0 ignore this directory.
+/// The [`Settings`] of each version that has them.
 const SETTINGS: &str = "settings";
 /// The work of a run that has not finished.
 const INCOMING: &str = "incoming";
 /// Marks a version that a later pass of the same run has completed. It serves only to reconstruct older versions.
 const PARTIAL: &str = "partial";
 /// Names the last version whose run has listed its mount points in [`State::retry`], and has kept the [`SpecialLinks`].
-/// Releases up to 0.3.0 do neither, and ignore this file. A new format of the state would keep them from restoring the
-/// backup.
+/// A stored backup may lack this file.
 const MOUNTS_LISTED: &str = "mounts-listed";
 
 /// A backup directory that this process has locked.
@@ -117,7 +116,7 @@ impl Repository {
         Ok(())
     }
 
-    /// Whether a release up to 0.3.0 has made the newest version.
+    /// Whether the run of the newest version has not listed its mount points: see [`MOUNTS_LISTED`].
     pub fn is_of_older_release(&self) -> Result<bool> {
         let listed = self.root.read(MOUNTS_LISTED).with_context(|| format!("cannot read {MOUNTS_LISTED}"))?;
         Ok(listed != self.state.newest.map(|version| version.to_string().into_bytes()))

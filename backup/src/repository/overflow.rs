@@ -8,9 +8,7 @@ use std::path::Path;
 
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
-
-use crate::encoding::Bytes;
-use crate::fs::{Attributes, Node};
+use trees::{Attributes, Bytes, Node};
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Overflow(BTreeMap<Bytes, Attributes>);

@@ -6,9 +6,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
-
-use crate::encoding::Bytes;
-use crate::fs::{Attributes, Node, sync_unless_local};
+use trees::{Attributes, Bytes, Node, sync_unless_local};
 
 pub(super) const FILE: &str = "changes.jsonl";
 const STAGED_PER_DIRECTORY: u64 = 4096;

@@ -8,9 +8,9 @@
 use std::os::unix::fs::MetadataExt;
 
 use anyhow::Result;
+use trees::Node;
 
 use super::LINKS;
-use crate::fs::Node;
 
 const DIRECTORY: &str = "special-links";
 

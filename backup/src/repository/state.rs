@@ -5,16 +5,14 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
+use trees::{Bytes, Node};
 
 use super::{Overflow, Version};
-use crate::encoding::Bytes;
-use crate::fs::Node;
 
 pub(super) const FILE: &str = "state.json";
 pub(super) const TEMPORARY: &str = "state.json.new";
 const FIRST_FORMAT: u32 = 1;
-/// This format adds [`State::overflow`] and [`State::snapshots`]. A state without both is stored in the first format,
-/// which 0.2.0 can use.
+/// This format adds [`State::overflow`] and [`State::snapshots`]. A state without both is stored in the first format.
 const FORMAT: u32 = 2;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -6,9 +6,9 @@ mod writer;
 use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
+use trees::{Node, split};
 
 use crate::Monitor;
-use crate::fs::{Node, split};
 use crate::repository::{Repository, State, Version, list_versions, restorable};
 use crate::settings::{NOT_RECORDED, Settings};
 use view::View;
@@ -27,6 +27,24 @@ pub struct RestoreOptions {
     pub path: PathBuf,
     /// Give the directories their quotas, trash rules and classes.
     pub settings: bool,
+}
+
+/// What [`restore_into`] does with an entry of the backup.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Treatment {
+    /// It takes the place of a file of its name, or gives its entries and attributes to a directory.
+    Restore,
+    /// It is a directory that the target has. That gets its entries, and keeps its own attributes.
+    Enter,
+    /// It is left out.
+    Skip,
+}
+
+/// The rules of a restore into a directory that has entries.
+#[derive(Clone, Copy)]
+struct Merge<'a> {
+    begin: &'a dyn Fn() -> Result<()>,
+    choose: &'a dyn Fn(&Path, &Node) -> Treatment,
 }
 
 /// What a restore did.
@@ -59,6 +77,28 @@ pub fn versions(backup: &Path) -> Result<Vec<Version>> {
 /// # Errors
 /// The backup has no such version or path, or the target is in use.
 pub fn restore(options: &RestoreOptions, monitor: &mut dyn Monitor) -> Result<RestoreReport> {
+    run(options, monitor, None)
+}
+
+/// Restores a version into a directory that has entries. It calls `begin` before its first change, and `choose` with the path
+/// and the stored copy of each entry. No other user may be able to write to the directory.
+///
+/// # Errors
+/// The backup has no such version, or `begin` fails.
+pub fn restore_into(
+    options: &RestoreOptions,
+    monitor: &mut dyn Monitor,
+    begin: &dyn Fn() -> Result<()>,
+    choose: &dyn Fn(&Path, &Node) -> Treatment,
+) -> Result<RestoreReport> {
+    run(options, monitor, Some(Merge { begin, choose }))
+}
+
+fn run(
+    options: &RestoreOptions,
+    monitor: &mut dyn Monitor,
+    merge: Option<Merge<'_>>,
+) -> Result<RestoreReport> {
     let path = relative(&options.path)?;
     let mut repository = Repository::open(Node::open_directory(&options.backup)?, None)
         .with_context(|| format!("cannot restore from {}", options.backup.display()))?;
@@ -89,7 +129,7 @@ pub fn restore(options: &RestoreOptions, monitor: &mut dyn Monitor) -> Result<Re
         );
     }
     let Counts { restored, failed, unchecked, first_unchecked } =
-        writer::write(&view, &top, settings.as_ref(), &parent, name, monitor)
+        writer::write(&view, &top, settings.as_ref(), &parent, name, merge, monitor)
             .with_context(|| format!("cannot restore to {}", target.display()))?;
     Ok(RestoreReport { version, restored, failed, unchecked, first_unchecked })
 }

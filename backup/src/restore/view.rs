@@ -8,8 +8,8 @@ use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use trees::{Attributes, Node, split};
 
-use crate::fs::{Attributes, Node, split};
 use crate::repository::{CURRENT, FILES, Overflow, Step, VERSIONS, Version, read_plan};
 
 /// The [`Entry::last_run`] of an entry that is still in `current/`.

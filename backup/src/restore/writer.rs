@@ -13,10 +13,14 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use rustix::fs::{self, Mode};
+use trees::copy::{copy_special, create_file};
+use trees::{Flags, Node, Syncer, check_depth};
 
 use super::view::{Entry, View};
+use super::{Merge, Treatment};
 use crate::Monitor;
-use crate::fs::{Checksum, Flags, Label, MAX_DEPTH, Node, Syncer, copy_special, create_file};
+use crate::checksum::Checksum;
+use crate::label::Label;
 use crate::settings::Settings;
 
 const IN_USE: &str = "it exists, and a restore overwrites nothing; give a new path";
@@ -41,11 +45,15 @@ pub(super) fn write(
     settings: Option<&Settings>,
     parent: &Node,
     name: &OsStr,
+    merge: Option<Merge<'_>>,
     monitor: &mut dyn Monitor,
 ) -> Result<Counts> {
     let mut counts = Counts { restored: 1, ..Counts::default() };
     let is_directory = top.node.meta.is_dir();
-    let target = if is_directory {
+    let target = if let Some(merge) = merge {
+        (merge.begin)()?;
+        parent.get(name)?
+    } else if is_directory {
         claim(parent, name)?
     } else {
         ensure!(parent.child(name)?.is_none(), IN_USE);
@@ -56,6 +64,7 @@ pub(super) fn write(
         view,
         top,
         settings,
+        merge,
         target: &target,
         monitor,
         links: HashMap::new(),
@@ -111,6 +120,7 @@ struct Writer<'a> {
     top: &'a Entry,
     /// The settings to apply, by their paths in the backup.
     settings: Option<&'a Settings>,
+    merge: Option<Merge<'a>>,
     target: &'a Node,
     monitor: &'a mut dyn Monitor,
     /// For each inode of the backup that has several links, its first path.
@@ -125,7 +135,7 @@ struct Writer<'a> {
 impl Writer<'_> {
     /// Restores the entries of a directory into `copy`, which is at `path`.
     fn fill(&mut self, directory: &Entry, copy: &Node, path: &Path) -> Result<()> {
-        ensure!(path.iter().count() <= MAX_DEPTH, "the path has more than {MAX_DEPTH} components");
+        check_depth(path)?;
         let setting = self.settings.and_then(|all| all.get(&directory.path));
         // The class comes first, so that the data needs no conversion.
         if let Some(setting) = setting {
@@ -147,6 +157,12 @@ impl Writer<'_> {
     fn entry(&mut self, parent: &Entry, into: &Node, name: &OsStr, path: &Path) -> Result<()> {
         let Some(entry) = self.view.child(parent, name)? else { return Ok(()) };
         let meta = &entry.node.meta;
+        match self.merge.map(|merge| (merge.choose)(path, &entry.node)) {
+            Some(Treatment::Skip) => return Ok(()),
+            Some(Treatment::Enter) => return self.fill(&entry, &into.ensure_directory(name)?, path),
+            Some(Treatment::Restore) if !meta.is_dir() => into.remove(name).context("cannot replace it")?,
+            Some(Treatment::Restore) | None => {}
+        }
         if let Some(first) = self.links.get(&meta.ino()) {
             self.target.get(first)?.link_into(into, name).context("cannot create the hard link")?;
             self.counts.restored += 1;

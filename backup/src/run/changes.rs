@@ -9,9 +9,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
+use trees::Node;
 
 use super::selection::Selection;
-use crate::fs::Node;
 use crate::repository::{Index, Position, Repository};
 use crate::{Event, EventKind, Journal};
 

@@ -6,7 +6,8 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result};
+use trees::{Attributes, Bytes, Node, check_depth};
 
 use super::disks::{self, Disk};
 use super::listings::Listings;
@@ -15,8 +16,6 @@ use super::source::{self, Found, child};
 use super::staging::Staging;
 use super::stamp::Current;
 use crate::Monitor;
-use crate::encoding::Bytes;
-use crate::fs::{Attributes, MAX_DEPTH, Node};
 use crate::repository::{Index, Overflow, PlanWriter, Step};
 
 /// The most failed paths that the state lists. After more failures, the next run scans.
@@ -186,8 +185,8 @@ impl<'a> Comparison<'a> {
                 Err(error) => return self.report(path, error.into()),
             };
             self.outcome.newest_change_s = self.outcome.newest_change_s.max(source.meta.ctime());
-            let attempt = if path.iter().count() > MAX_DEPTH {
-                Err(anyhow!("the path has more than {MAX_DEPTH} components"))
+            let attempt = if let Err(error) = check_depth(path) {
+                Err(error.into())
             } else if source.meta.is_dir() {
                 self.directory(path, &source, old.as_ref(), selection)?
             } else {

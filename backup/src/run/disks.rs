@@ -7,11 +7,11 @@ use std::io;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
+use trees::Node;
 
 use super::source;
 use super::stamp::without_ctime;
 use crate::Monitor;
-use crate::fs::Node;
 
 /// Where the content of a disk comes from.
 #[derive(Debug)]

@@ -7,9 +7,9 @@ use std::os::unix::fs::MetadataExt;
 use anyhow::Result;
 use jiff::Timestamp;
 use rustix::fs::{self, Mode, OFlags};
+use trees::Node;
 
 use super::BackupOptions;
-use crate::fs::Node;
 
 /// How far the local clock may be ahead of the cluster's.
 const CLOCK_AHEAD_MAX_S: i64 = 600;

@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use anyhow::{Context, Result};
+use trees::Node;
 
 use super::moves::Missed;
 use super::source;
 use super::stamp::is_of_other_inode;
-use crate::fs::Node;
 
 /// The inode number and the change time of each directory, from just before the run listed it.
 #[derive(Default)]

@@ -17,11 +17,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
+use trees::{Node, split};
 
 pub use changes::ScanReason;
 pub use snapshots::{NoSnapshot, backup_snapshot};
 
-use crate::fs::{Node, split};
 use crate::repository::{CURRENT, Index, Repository, Series, SpecialLinks, State, Version};
 use crate::settings::Settings;
 use crate::{Journal, Monitor};

@@ -10,12 +10,12 @@ use std::path::PathBuf;
 use std::time::SystemTime;
 
 use anyhow::Result;
+use trees::Node;
 
 use super::changes::{locate, newest};
 use super::listings::Listings;
 use super::selection::Selection;
 use super::source;
-use crate::fs::Node;
 use crate::{Action, Event, Journal};
 
 /// What a further pass must compare.

@@ -13,9 +13,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use rustix::fs::{self, Mode};
+use trees::{Attributes, Node, sync_unless_local};
 
 use super::stamp::stamp;
-use crate::fs::{Attributes, Checksum, Label, Node, sync_unless_local};
+use crate::checksum::Checksum;
+use crate::label::Label;
 
 #[derive(Default)]
 pub(super) struct Scrub {

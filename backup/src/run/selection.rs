@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
 
-use crate::fs::MAX_DEPTH;
+use trees::MAX_DEPTH;
 
 /// An entry to compare, and what to compare below it.
 #[derive(Debug)]

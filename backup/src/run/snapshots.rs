@@ -16,6 +16,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use trees::Node;
 
 use super::compare::{Comparison, Outcome};
 use super::scrub::Scrub;
@@ -23,7 +24,8 @@ use super::selection::Selection;
 use super::stamp::{self, Current};
 use super::{BackupOptions, BackupReport, ScanReason, begin, finish};
 use crate::Monitor;
-use crate::fs::{Checksum, Label, Node};
+use crate::checksum::Checksum;
+use crate::label::Label;
 use crate::mirror::{settings, take_between_runs};
 use crate::repository::{CURRENT, Index, Repository, Series, SpecialLinks, Version};
 use crate::volume::{self, Changes, Snapshot, Volume, random_digits, unique_name};

@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::fs::{Node, TRASH, is_trash};
+use trees::{Node, TRASH, is_trash};
 
 /// How often, and after which pause, a lookup that fails with `ESTALE` is repeated.
 const STALE_RETRIES: u32 = 500;
@@ -59,7 +59,7 @@ fn look_up<T>(parent: &Node, mut lookup: impl FnMut() -> io::Result<Option<T>>) 
 
 /// The inode at a relative path, unless a backup omits it.
 pub(super) fn find(top: &Node, path: &Path) -> io::Result<Option<Node>> {
-    let mut node = Node::new(top.fd.try_clone()?)?;
+    let mut node = top.reopen()?;
     for name in path {
         let Some(next) = child(&node, name)? else { return Ok(None) };
         node = next;

@@ -10,13 +10,14 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use rustix::fs::{self, XattrFlags};
+use trees::copy::{copy_special, create_file, fill, patch};
+use trees::{Attributes, Node, STAMP_XATTR, Syncer};
 
 use super::disks::Disk;
 use super::snapshots::Delta;
 use super::stamp::{Current, has_same_data, is_still_copy, snapshot_stamp, stamp};
-use crate::fs::{
-    Attributes, Label, Node, STAMP_XATTR, Syncer, copy_file, copy_special, create_file, fill, patch,
-};
+use crate::checksum::Checksum;
+use crate::label::Label;
 use crate::repository::{FILES, LINKS, staged_place};
 
 const PROBE: &str = "probe";
@@ -79,7 +80,8 @@ impl Staging {
         let (copy, read_bytes) = match disk {
             Some(Disk::Snapshot(clone)) => {
                 let size = clone.metadata()?.len();
-                let (copy, checksum) = copy_file(clone, size, &directory, name.as_ref())?;
+                let (copy, checksum) =
+                    create_file(&directory, name.as_ref(), |to| Ok(Checksum::copy(clone, to, size)?))?;
                 Label::write(&copy, &snapshot_stamp(&source.meta), checksum)?;
                 (copy, size)
             }
@@ -178,7 +180,7 @@ fn new_copy(source: &Node, delta: Option<Delta>, directory: &Node, name: &OsStr)
     let (copy, checksum) = match delta {
         None => {
             read_bytes = size;
-            copy_file(&from, size, directory, name)?
+            create_file(directory, name, |to| Ok(Checksum::copy(&from, to, size)?))?
         }
         Some(Delta { copy: previous, checksum, ranges }) => create_file(directory, name, |to| {
             let old = previous.open_for_reading()?;

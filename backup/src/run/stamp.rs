@@ -6,9 +6,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use anyhow::Result;
+use trees::{Attributes, Flags, Node};
 
 use super::scrub::Scrub;
-use crate::fs::{Attributes, Flags, Label, Node};
+use crate::label::Label;
 use crate::repository::{Overflow, SpecialLinks};
 use crate::volume::Changes;
 
@@ -68,7 +69,7 @@ impl Current<'_> {
         if source.meta.is_file() {
             let is_stamped = is_stamped_with(copy, source)?;
             let Some(scrub) = self.scrub.filter(|_| is_stamped) else { return Ok(is_stamped) };
-            // 0.2.0 stamped its copies without keeping their flags.
+            // A stored copy can have its stamp and lack its source's flags.
             return Ok(Flags::of_source(source)? == self.overflow.attributes(path, copy)?.flags
                 && scrub.keeps(source, path, copy, self.overflow.get(path).is_some())?);
         }

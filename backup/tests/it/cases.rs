@@ -267,11 +267,13 @@ fn an_ordinary_user_backs_up_read_only_directories() -> Result<()> {
 
 #[test]
 fn a_path_that_is_too_deep_is_reported() -> Result<()> {
-    let mut fixture = Fixture::new()?;
-    fs::create_dir_all(fixture.path(Path::new(&"d/".repeat(257))))?;
-    let mut monitor = hook(|| Ok(()));
-    assert_eq!(fixture.run(&mut monitor)?.failed, 1);
-    assert!(monitor.failures[0].ends_with("more than 256 components"));
-    assert_eq!(restore(&fixture.restore_options("target"), &mut monitor)?.restored, 257);
-    Ok(())
+    crate::with_stack_for_walks(|| {
+        let mut fixture = Fixture::new()?;
+        fs::create_dir_all(fixture.path(Path::new(&"d/".repeat(1001))))?;
+        let mut monitor = hook(|| Ok(()));
+        assert_eq!(fixture.run(&mut monitor)?.failed, 1);
+        assert!(monitor.failures[0].ends_with("more than 1000 components"));
+        assert_eq!(restore(&fixture.restore_options("target"), &mut monitor)?.restored, 1001);
+        Ok(())
+    })
 }

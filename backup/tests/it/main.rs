@@ -15,3 +15,9 @@ mod random;
 mod refusals;
 mod snapshot;
 mod volume;
+
+/// Runs a test with the stack that the program's main thread gets for a deep tree.
+fn with_stack_for_walks(test: fn() -> anyhow::Result<()>) -> anyhow::Result<()> {
+    let thread = std::thread::Builder::new().stack_size(trees::STACK_BYTES).spawn(test)?;
+    thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}

@@ -436,31 +436,34 @@ fn a_resumed_run_keeps_the_finished_files() -> Result<()> {
 
 #[test]
 fn an_entry_that_cannot_be_copied_is_tried_again() -> Result<()> {
-    let fuse = Fuse::default();
-    let mut pair = Pair::new(&fuse)?;
-    let (complete, deep) = (pair.run()?.snapshot, "d/".repeat(256));
-    pair.source.sh(&format!("mkdir -p {deep}; echo deep > {deep}file"))?;
-    for round in ["1", "2"] {
-        pair.source.sh(&format!("printf {round} > later"))?;
-        assert_eq!(pair.run_beside("")?, [format!("{deep}file: the path has more than 256 components")]);
-        assert_eq!(fs::read_to_string(pair.target.volume.root().join("later"))?, round);
-        assert_eq!(pair.target.roles()?, [Role::Fallback, Role::Target]);
-    }
-    pair.source.sh("mv d/d e")?;
-    pair.run()?;
-    assert!(pair.target.snapshot(&complete).is_err());
+    crate::with_stack_for_walks(|| {
+        let fuse = Fuse::default();
+        let mut pair = Pair::new(&fuse)?;
+        let complete = pair.run()?.snapshot;
+        let deep = "d/".repeat(1000);
+        pair.source.sh(&format!("mkdir -p {deep}; echo deep > {deep}file"))?;
+        for round in ["1", "2"] {
+            pair.source.sh(&format!("printf {round} > later"))?;
+            assert_eq!(pair.run_beside("")?, [format!("{deep}file: the path has more than 1000 components")]);
+            assert_eq!(fs::read_to_string(pair.target.volume.root().join("later"))?, round);
+            assert_eq!(pair.target.roles()?, [Role::Fallback, Role::Target]);
+        }
+        pair.source.sh("mv d/d e")?;
+        pair.run()?;
+        assert!(pair.target.snapshot(&complete).is_err());
 
-    // The first site has an entry that the second one never got.
-    pair.source.sh(&format!("mkdir -p e/{}", "d/".repeat(256)))?;
-    assert_eq!(pair.try_run(&pair.options)?.failed, 1);
-    let promoted = pair.promote()?;
-    assert!(promoted.failed == 1 && promoted.fallback.is_some());
-    pair.reverse();
-    assert!(pair.refusal().contains("--force"));
-    pair.source.sh("rm -r e")?;
-    pair.options.force = true;
-    pair.try_run(&pair.options)?;
-    snapshot::ensure_equal(&tree(pair.source.volume.root())?, &tree(pair.target.volume.root())?)
+        // The first site has an entry that the second one never got.
+        pair.source.sh(&format!("mkdir -p e/{}", "d/".repeat(1000)))?;
+        assert_eq!(pair.try_run(&pair.options)?.failed, 1);
+        let promoted = pair.promote()?;
+        assert!(promoted.failed == 1 && promoted.fallback.is_some());
+        pair.reverse();
+        assert!(pair.refusal().contains("--force"));
+        pair.source.sh("rm -r e")?;
+        pair.options.force = true;
+        pair.try_run(&pair.options)?;
+        snapshot::ensure_equal(&tree(pair.source.volume.root())?, &tree(pair.target.volume.root())?)
+    })
 }
 
 #[test]
@@ -490,16 +493,19 @@ fn a_mount_in_the_target_fails_its_entry_and_gets_no_copy() -> Result<()> {
 
 #[test]
 fn hard_links_stay_joined_around_a_failed_entry() -> Result<()> {
-    let fuse = Fuse::default();
-    let (pair, deep) = (Pair::new(&fuse)?, "d/".repeat(257));
-    // The diff names the last link of a file.
-    pair.source.sh(&format!("mkdir -p {deep}; echo 1 | tee a b; ln a b {deep}"))?;
-    pair.try_run(&pair.options)?;
-    pair.source.sh("printf 2 > a")?;
-    assert_eq!(pair.try_run(&pair.options)?.failed, 1);
-    assert_eq!(fs::read(pair.target.volume.root().join("a"))?, b"2");
-    pair.source.sh("mv d/d/d e")?;
-    pair.run().map(drop)
+    crate::with_stack_for_walks(|| {
+        let fuse = Fuse::default();
+        let pair = Pair::new(&fuse)?;
+        let deep = "d/".repeat(1001);
+        // The diff names the last link of a file.
+        pair.source.sh(&format!("mkdir -p {deep}; echo 1 | tee a b; ln a b {deep}"))?;
+        pair.try_run(&pair.options)?;
+        pair.source.sh("printf 2 > a")?;
+        assert_eq!(pair.try_run(&pair.options)?.failed, 1);
+        assert_eq!(fs::read(pair.target.volume.root().join("a"))?, b"2");
+        pair.source.sh("mv d/d/d e")?;
+        pair.run().map(drop)
+    })
 }
 
 #[test]

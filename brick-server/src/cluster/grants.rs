@@ -13,9 +13,10 @@
 //!    (`tests/whitebox`: `old_grant_reads_nothing_that_a_truncation_uncovers`).
 //! 6. Other callers cost one test of their certificate's restrictions.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{OwnedRwLockReadGuard, RwLock};
 use tokio::time::Instant;
 use wire::brick::{BrickCall, BrickReply, BrickRequest, ChainRef, Need};
@@ -25,10 +26,9 @@ use wire::map::ClusterMap;
 use wire::meta::{ClusterReply, ClusterRequest};
 use wire::net::Peer;
 use wire::status::Status;
-use wire::version::{ACCESS_GRANTS, Added};
+use wire::version::Added;
 
 use super::Cluster;
-use crate::mutex::lock;
 
 const NEEDS_GRANT: Status = Status::NeedsGrant(Added(()));
 /// The age at which the brick reads the leader's clock again. It limits the effect of clocks that run at different rates.
@@ -106,14 +106,14 @@ impl Admission {
     /// # Errors
     /// [`Status::NeedsGrant`] if the grant may be older than a truncation.
     pub fn confirm(&self, cluster: &Cluster) -> Result<(), Status> {
-        let is_older = |&(data, issued): &(Ino, Instant)| issued <= *lock(&cluster.grants.truncated).of(data);
+        let is_older = |&(data, issued): &(Ino, Instant)| issued <= *cluster.grants.truncated.lock().of(data);
         if self.upper.iter().any(is_older) { Err(NEEDS_GRANT) } else { Ok(()) }
     }
 }
 
 /// Rule 5. It must come before the brick frees anything. The namespace has changed the file's layers by then.
 pub fn note_truncation(cluster: &Cluster, data: Ino) {
-    *lock(&cluster.grants.truncated).of(data) = Instant::now();
+    *cluster.grants.truncated.lock().of(data) = Instant::now();
 }
 
 /// Checks the grants of a call. A relaying brick passes them on, because they can be revoked while its call is in transit.
@@ -149,7 +149,7 @@ async fn check(cluster: &Cluster, peer: &Peer, call: &BrickCall) -> Result<Vec<(
     }
     let is_stale_read = matches!(request, BrickRequest::StaleRead { .. });
     if !is_stale_read {
-        // A fenced brick may have missed the finalization, and cannot read the leader's clock.
+        // A fenced brick cannot read the leader's clock.
         if cluster.fence.is_closed() {
             return Err(Status::Busy);
         }
@@ -157,9 +157,6 @@ async fn check(cluster: &Cluster, peer: &Peer, call: &BrickCall) -> Result<Vec<(
         cluster.need_map(call.map).await?;
     }
     let map = cluster.newest_map().ok_or(Status::Busy)?;
-    if map.version() < ACCESS_GRANTS {
-        return Ok(upper);
-    }
     for need in needs.ok_or(Status::Denied)? {
         let grant = call.grants.iter().find(|grant| grant.claims.covers(&need)).ok_or(NEEDS_GRANT)?;
         check_origin(cluster, peer, grant)?;
@@ -210,7 +207,7 @@ pub async fn recheck(cluster: &Cluster, map: MapEpoch) -> Result<BrickReply, Sta
     let _no_write = writes.write().await;
     // An answer that is in transit may be older than the revocation.
     let _no_request = last_asked.lock().await;
-    *lock(sample) = None;
+    *sample.lock() = None;
     Ok(BrickReply::Done)
 }
 
@@ -242,7 +239,7 @@ fn allows_stale_read(validity: GrantValidity, known: &ClusterMap) -> bool {
 /// The leader's answer. The brick asks again if it is old, is not of `clock`, or is from before the map `map`.
 async fn current_sample(cluster: &Cluster, clock: u64, map: MapEpoch) -> Result<Arc<Sample>, Status> {
     let Grants { sample, last_asked, .. } = &cluster.grants;
-    let usable = || lock(sample).clone().filter(|sample| sample.map >= map);
+    let usable = || sample.lock().clone().filter(|sample| sample.map >= map);
     let is_current = || {
         usable()
             .is_some_and(|sample| sample.status.now.clock == clock && sample.asked.elapsed() < MAX_SAMPLE_AGE)
@@ -255,7 +252,7 @@ async fn current_sample(cluster: &Cluster, clock: u64, map: MapEpoch) -> Result<
             let (asked, map) = (*last_asked.insert(Instant::now()), cluster.map().epoch);
             match cluster.namespace.ask(ClusterRequest::GrantStatus(Added(()))).await {
                 Ok(ClusterReply::GrantStatus(Added(status))) => {
-                    *lock(sample) = Some(Arc::new(Sample { status, asked, map }));
+                    *sample.lock() = Some(Arc::new(Sample { status, asked, map }));
                 }
                 reply => tracing::debug!(brick = %cluster.id, ?reply, "could not read the leader's clock"),
             }

@@ -5,8 +5,9 @@
 //! 2. No async task blocks on that lock, so a hung disk delays only its own brick
 //!    (`a_job_that_hangs_holds_up_no_other_brick`).
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, TryLockError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::{Notify, watch};
 use wire::brick::ChainRef;
 use wire::fingerprint::MapFingerprint;
@@ -43,7 +44,7 @@ pub(crate) struct Maps {
 impl Maps {
     /// Starts with an empty map of epoch 0.
     pub(crate) fn new(cluster: ClusterId, brick: BrickId) -> Maps {
-        let mut map = ClusterMap::new(cluster, 0);
+        let mut map = ClusterMap::with_version(cluster, 0, wire::version::OLDEST_VERSION);
         map.epoch = MapEpoch(0);
         Maps {
             brick,
@@ -57,7 +58,7 @@ impl Maps {
     }
 
     fn view(&self) -> MutexGuard<'_, View> {
-        self.view.lock().unwrap_or_else(PoisonError::into_inner)
+        self.view.lock()
     }
 
     /// The newest map.
@@ -79,14 +80,14 @@ impl Maps {
 
     /// Runs `job` while no newer map can be installed. It blocks while [`Maps::is_switching`].
     pub(crate) fn while_current<T>(&self, job: impl FnOnce(&ClusterMap) -> T) -> T {
-        let _switch = self.switch.read().unwrap_or_else(PoisonError::into_inner);
+        let _switch = self.switch.read();
         let map = self.map();
         job(&map)
     }
 
     /// Whether a newer map waits for running jobs, which may hang.
     pub(crate) fn is_switching(&self) -> bool {
-        self.switch.try_read().is_err()
+        self.switch.try_read().is_none()
     }
 
     /// Subscribes to the map's epoch.
@@ -100,7 +101,7 @@ impl Maps {
         let Some(map) = self.take_at_once(map) else { return };
         let maps = self.clone();
         let waiting = tokio::task::spawn_blocking(move || {
-            let _alone = maps.switch.write().unwrap_or_else(PoisonError::into_inner);
+            let _alone = maps.switch.write();
             maps.replace(map);
         });
         if let Err(error) = waiting.await {
@@ -110,11 +111,7 @@ impl Maps {
 
     /// Installs the map if no job is running, and returns it otherwise.
     fn take_at_once(&self, map: ClusterMap) -> Option<ClusterMap> {
-        let _alone = match self.switch.try_write() {
-            Ok(alone) => alone,
-            Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
-            Err(TryLockError::WouldBlock) => return Some(map),
-        };
+        let Some(_alone) = self.switch.try_write() else { return Some(map) };
         self.replace(map);
         None
     }

@@ -18,10 +18,11 @@ pub mod rules;
 pub mod saved_map;
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use store::{ChunkStore, Pressure, StoreError};
 use tokio::time::Instant;
 use wire::brick::{BrickCall, BrickProtocol, BrickReply, BrickRequest, ChainRef};
@@ -37,7 +38,6 @@ use crate::config::{Config, PEER_DEADLINE, PEER_PATIENCE, SUSPECT_AGAIN, SYNCING
 use crate::disk::{Cost, Disk};
 use crate::error::status_of;
 use crate::metrics::Metrics;
-use crate::mutex::lock;
 use fence::Fence;
 use grants::Grants;
 use maps::Maps;
@@ -176,6 +176,8 @@ impl Cluster {
             tracing::error!(brick = %self.id, theirs = %map.cluster, "rejected another cluster's map");
         } else if let Err(wrong) = map.verify() {
             tracing::error!(brick = %self.id, wrong, "rejected an inconsistent cluster map");
+        } else if let Err(too_old) = map.check_version() {
+            tracing::error!(brick = %self.id, "cannot serve: {too_old}");
         } else if map.epoch >= self.saved_map.least() {
             self.net.raise_cluster_version(map.version());
             self.maps.take(map).await;
@@ -304,7 +306,7 @@ impl Cluster {
 
     /// Records why the namespace rejects the brick, or that it has admitted it.
     fn set_rejection(&self, rejection: Option<Status>) {
-        let mut known = lock(&self.rejection);
+        let mut known = self.rejection.lock();
         if known.map(|(why, _)| why) != rejection {
             *known = rejection.map(|why| (why, Instant::now()));
         }
@@ -312,7 +314,7 @@ impl Cluster {
 
     /// Why the namespace rejects the brick, and for how long it has done so.
     pub fn rejection(&self) -> Option<(Status, Duration)> {
-        lock(&self.rejection).map(|(why, since)| (why, since.elapsed()))
+        self.rejection.lock().map(|(why, since)| (why, since.elapsed()))
     }
 
     /// Sends a request to another replica.
@@ -370,7 +372,7 @@ impl Cluster {
     async fn report_suspect(&self, map: &ClusterMap, brick: BrickId) {
         let Some(boot) = map.bricks.get(&brick).map(|info| info.boot) else { return };
         {
-            let mut suspected = lock(&self.last_suspicion);
+            let mut suspected = self.last_suspicion.lock();
             if suspected.is_some_and(|at| at.elapsed() < SUSPECT_AGAIN) {
                 return;
             }

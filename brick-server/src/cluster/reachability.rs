@@ -13,15 +13,13 @@
 //!    each lapse would stall all writes (`who_keeps_falling_silent_is_unsteady`).
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use wire::id::{BootId, BrickId};
-
-use crate::mutex::lock;
 
 /// A suspect is unreachable after this long without an answer.
 pub const SILENCE: Duration = Duration::from_millis(1500);
@@ -67,7 +65,7 @@ pub struct Reachability {
 impl Reachability {
     /// A request to this brick has failed or is slow.
     pub fn suspect(&self, brick: BrickId) {
-        let mut suspected = lock(&self.suspected);
+        let mut suspected = self.suspected.lock();
         if !self.is_stopping.load(Ordering::SeqCst) {
             suspected.entry(brick).or_default();
             self.wake.notify_one();
@@ -77,32 +75,32 @@ impl Reachability {
     /// This brick is stopping: rule 4.
     pub fn stop(&self) {
         self.is_stopping.store(true, Ordering::SeqCst);
-        let mut suspected = lock(&self.suspected);
+        let mut suspected = self.suspected.lock();
         suspected.clear();
         self.count(&suspected);
     }
 
     /// The bricks to ping.
     pub fn suspected(&self) -> Vec<BrickId> {
-        lock(&self.suspected).keys().copied().collect()
+        self.suspected.lock().keys().copied().collect()
     }
 
     /// Forgets a brick that is dead or shares no chain with this one.
     pub fn forget(&self, brick: BrickId) {
         self.answered(brick);
-        lock(&self.lapses).remove(&brick);
+        self.lapses.lock().remove(&brick);
     }
 
     /// The brick has answered.
     pub fn answered(&self, brick: BrickId) {
-        let mut suspected = lock(&self.suspected);
+        let mut suspected = self.suspected.lock();
         suspected.remove(&brick);
         self.count(&suspected);
     }
 
     /// A ping that was sent at `asked` got no answer. Returns whether the brick is now unreachable.
     pub fn silent(&self, brick: BrickId, boot: BootId, asked: Instant, now: Instant) -> bool {
-        let mut suspected = lock(&self.suspected);
+        let mut suspected = self.suspected.lock();
         if self.is_stopping.load(Ordering::SeqCst) {
             return false;
         }
@@ -126,7 +124,7 @@ impl Reachability {
     }
 
     fn lapsed(&self, brick: BrickId, of: BootId, now: Instant) {
-        let mut lapses = lock(&self.lapses);
+        let mut lapses = self.lapses.lock();
         let is_fresh = |known: &Lapses| now.saturating_duration_since(known.last) < FORGIVEN_AFTER;
         let before = lapses.get(&brick).filter(|known| known.of == of && is_fresh(known));
         let times = before.map_or(0, |known| known.times).saturating_add(1);
@@ -135,7 +133,7 @@ impl Reachability {
 
     /// Whether this incarnation is unsteady (rule 5).
     pub fn is_unsteady(&self, brick: BrickId, boot: BootId, now: Instant) -> bool {
-        let known = lock(&self.lapses).get(&brick).copied().filter(|known| known.of == boot);
+        let known = self.lapses.lock().get(&brick).copied().filter(|known| known.of == boot);
         known.is_some_and(|Lapses { times, last, .. }| {
             let hold = times.checked_sub(2).map(|over| FIRST_HOLD.saturating_mul(1 << over.min(16)));
             now.saturating_duration_since(last) < hold.unwrap_or_default().min(LONGEST_HOLD)
@@ -160,7 +158,7 @@ impl Reachability {
     /// Whether a brick can't be reached.
     pub fn is_out(&self, brick: BrickId) -> bool {
         self.out.load(Ordering::Relaxed) > 0
-            && lock(&self.suspected).get(&brick).is_some_and(|suspicion| suspicion.is_out)
+            && self.suspected.lock().get(&brick).is_some_and(|suspicion| suspicion.is_out)
     }
 }
 

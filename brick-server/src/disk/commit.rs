@@ -2,10 +2,11 @@
 //! thread commits at least once per interval, and earlier if much is unstable. It also starts the store's periodic
 //! write-back.
 
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use store::{ChunkStore, Pressure, StoreError};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -38,7 +39,7 @@ impl Shared {
     }
 
     fn lock(&self) -> MutexGuard<'_, Orders> {
-        self.orders.lock().unwrap_or_else(PoisonError::into_inner)
+        self.orders.lock()
     }
 }
 
@@ -124,7 +125,7 @@ impl Committer {
 
     /// For how long commits have failed because the disk is full; zero if the last one did not.
     pub fn refused_for(&self) -> Duration {
-        let since = *self.shared.refused_since.lock().unwrap_or_else(PoisonError::into_inner);
+        let since = *self.shared.refused_since.lock();
         since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
@@ -132,7 +133,7 @@ impl Committer {
     pub fn close(&self) -> Result<(), StoreError> {
         self.shared.lock().closed = true;
         self.shared.wake.notify_one();
-        let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let thread = self.thread.lock().take();
         if let Some(thread) = thread {
             // If the thread has panicked, the commit below reports the problem.
             let _ = thread.join();
@@ -147,8 +148,7 @@ fn run(shared: &Shared, write_back_interval: Duration) {
         let (waiters, closed) = {
             let mut orders = shared.lock();
             if orders.waiters.is_empty() && !orders.hurry && !orders.closed {
-                let waited = shared.wake.wait_timeout(orders, shared.interval);
-                orders = waited.unwrap_or_else(PoisonError::into_inner).0;
+                shared.wake.wait_for(&mut orders, shared.interval);
             }
             orders.hurry = false;
             (std::mem::take(&mut orders.waiters), orders.closed)
@@ -169,7 +169,7 @@ fn run(shared: &Shared, write_back_interval: Duration) {
 
 fn carry_out(shared: &Shared, waiters: Vec<Waiter>) {
     // After a failure, even an empty commit runs, to find out whether there is space again.
-    let refused = shared.refused_since.lock().unwrap_or_else(PoisonError::into_inner).is_some();
+    let refused = shared.refused_since.lock().is_some();
     if waiters.is_empty() && !refused && shared.store.pressure() == Pressure::Clean {
         return;
     }
@@ -184,7 +184,7 @@ fn carry_out(shared: &Shared, waiters: Vec<Waiter>) {
 
 /// Records whether the disk was full, and logs each change.
 fn note(shared: &Shared, refused: bool) {
-    let mut since = shared.refused_since.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut since = shared.refused_since.lock();
     match (refused, *since) {
         (true, None) => {
             tracing::warn!("the disk is full: writes cannot be committed; free some space");

@@ -4,10 +4,11 @@
 //!    (`report_does_not_wait_for_busy_threads`).
 //! 2. A disk that seems slow is read from time to time, because it gets no new files and might never be measured again.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use store::Usage;
 use store::disk::ServiceTime;
 use tokio::sync::watch;
@@ -18,7 +19,6 @@ use wire::status::Status;
 use wire::timing::SLOW_DISK_ABOVE;
 
 use super::{Cost, Disk};
-use crate::mutex::lock;
 
 /// How long a report waits for the measurement of the free space.
 const MEASURE_WAIT: Duration = Duration::from_millis(100);
@@ -122,14 +122,14 @@ impl Gauges {
     /// Measures the free space on this thread. Blocks on the disk.
     pub fn measure_space(&self) {
         let usage = self.disk.store.usage();
-        lock(&self.state).reading.usage = usage;
+        self.state.lock().reading.usage = usage;
     }
 
     /// The current state. It does not block.
     pub fn read(&self) -> Reading {
         let total = self.disk.store.service_time();
         let backlog = self.disk.pool.backlog();
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.measure_activity(total);
         let requests = total.requests.saturating_sub(state.sampled.requests);
         if requests >= SAMPLE_REQUESTS {

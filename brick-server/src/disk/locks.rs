@@ -6,8 +6,9 @@
 //! a short deadline (rule 2 of [`crate::resync::removal`]).
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
 use wire::chunk::ChunkKey;
 
@@ -44,7 +45,7 @@ impl Default for ChunkLocks {
 impl ChunkLocks {
     fn shard(&self, key: ChunkKey) -> MutexGuard<'_, HashMap<ChunkKey, Arc<RwLock<()>>>> {
         let hash = key.ino.0.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(key.index);
-        self.shards[(hash >> 7) as usize % SHARDS].lock().unwrap_or_else(PoisonError::into_inner)
+        self.shards[(hash >> 7) as usize % SHARDS].lock()
     }
 
     /// Locks a chunk to modify it.
@@ -74,7 +75,7 @@ impl ChunkLocks {
 
     #[cfg(test)]
     fn len(&self) -> usize {
-        self.shards.iter().map(|s| s.lock().unwrap_or_else(PoisonError::into_inner).len()).sum()
+        self.shards.iter().map(|s| s.lock().len()).sum()
     }
 }
 

@@ -11,8 +11,9 @@ pub mod running_reads;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use store::dir::{DirError, IDENTITY_FILE, LockedDir, identify};
 use store::state::incarnations::Incarnations;
 use store::{ChunkStore, Header, ReadRing, StoreError};
@@ -26,7 +27,6 @@ use wire::version::Added;
 
 use crate::config::{LIST_MAX, LOCK_DEADLINE, OVERLOADED_AFTER};
 use crate::error::status_of;
-use crate::mutex::lock;
 use commit::Committer;
 use locks::{ChunkGuard, ChunkLocks};
 pub use pool::Cost;
@@ -89,11 +89,11 @@ impl Disk {
 
     /// Rejects a new read or write while the jobs of its requester would wait too long. A disk that hangs is not
     /// overloaded, and its clients must give up in the end.
-    pub fn admit_new_work(&self, cluster_version: impl FnOnce() -> u16) -> Result<(), Status> {
+    pub fn admit_new_work(&self) -> Result<(), Status> {
         if self.pool.expected_wait() < OVERLOADED_AFTER {
             Ok(())
         } else if self.store.stalled_for() < OVERLOADED_AFTER {
-            Err(Status::overloaded(cluster_version()))
+            Err(Status::OVERLOADED)
         } else {
             Err(Status::Busy)
         }
@@ -195,12 +195,12 @@ impl Disk {
 
     /// The incarnations that the directory lists, oldest first.
     pub fn incarnations(&self) -> Vec<BootId> {
-        self.directory.as_ref().map(|directory| lock(&directory.lives).known()).unwrap_or_default()
+        self.directory.as_ref().map(|directory| directory.lives.lock().known()).unwrap_or_default()
     }
 
     /// Records that the namespace has admitted this incarnation. Blocks on the disk.
     pub fn record_admission(&self) -> io::Result<()> {
-        self.directory.as_ref().map_or(Ok(()), |directory| lock(&directory.lives).mark_admitted())
+        self.directory.as_ref().map_or(Ok(()), |directory| directory.lives.lock().mark_admitted())
     }
 }
 

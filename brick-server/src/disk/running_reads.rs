@@ -5,13 +5,12 @@
 //! 2. Reads within the range of one earlier read do not wait for each other (`only_overlapping_reads_wait`).
 
 use std::ops::Range;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use tokio::sync::{OwnedRwLockWriteGuard, RwLock};
 use tokio::task::coop::unconstrained;
 use wire::chunk::ChunkKey;
-
-use crate::mutex::lock;
 
 /// A read that may go to the disk.
 struct Running {
@@ -33,7 +32,7 @@ impl RunningReads {
         let guard = unconstrained(ended.clone().write_owned()).await;
         let mut earlier = Vec::new();
         {
-            let mut all = lock(&self.0);
+            let mut all = self.0.lock();
             all.retain(|other| other.ended.strong_count() > 0);
             let mut is_covered = false;
             for other in all.iter().filter(|other| other.key == key) {
@@ -80,6 +79,6 @@ mod tests {
         drop(after_longer.await);
         drop(together);
         drop(reads.enter(key, 0..1).await);
-        assert_eq!(lock(&reads.0).len(), 1);
+        assert_eq!(reads.0.lock().len(), 1);
     }
 }

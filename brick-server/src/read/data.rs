@@ -13,7 +13,6 @@ use crate::cluster::ChainView;
 use crate::cluster::rules::Access;
 use crate::disk::locks::ChunkGuard;
 use crate::error::status_of;
-use crate::mutex::lock;
 use crate::repair::blocks::{Unanswered, repair_blocks};
 use crate::repair::holes;
 
@@ -111,7 +110,7 @@ async fn lock_confirmed(
             }
             return Ok((chunk_lock, view));
         }
-        let Some(pending) = lock(&reads.pending).find(key) else {
+        let Some(pending) = reads.pending.lock().find(key) else {
             version_query::clear_blocked(reads, &view).await?;
             return Ok((chunk_lock, view));
         };

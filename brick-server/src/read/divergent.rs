@@ -2,16 +2,16 @@
 //! The head confirms no version of them. [`crate::resync::heal`] reconciles them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use wire::chunk::ChunkKey;
 use wire::id::{ChainId, ChunkVersion, SessionId};
 
 use crate::cluster::maps::Maps;
 use crate::config::DIVERGENT_CHUNKS;
-use crate::mutex::lock;
 
 /// A chunk waits this long for its reconciliation. By then a retry or the peer's own truncation has usually resolved
 /// it.
@@ -53,17 +53,17 @@ impl Divergent {
 
     /// Whether a chunk is divergent.
     pub fn has(&self, key: ChunkKey) -> bool {
-        lock(&self.notes).contains_key(&key)
+        self.notes.lock().contains_key(&key)
     }
 
     /// Whether a write of one of these sessions may be on some replicas of a chunk.
     pub fn has_of(&self, key: ChunkKey, blocked: impl Fn(&SessionId) -> bool) -> bool {
-        lock(&self.notes).get(&key).is_some_and(|note| note.sessions.iter().any(blocked))
+        self.notes.lock().get(&key).is_some_and(|note| note.sessions.iter().any(blocked))
     }
 
     /// Whether a write of one of these sessions may be on some replicas of any chunk in a chain.
     pub fn has_in(&self, chain: ChainId, blocked: impl Fn(&SessionId) -> bool) -> bool {
-        let notes = lock(&self.notes);
+        let notes = self.notes.lock();
         notes.values().any(|note| note.chain == chain && note.sessions.iter().any(&blocked))
     }
 
@@ -76,7 +76,7 @@ impl Divergent {
     }
 
     fn note(&self, key: ChunkKey, note: Note) {
-        let mut notes = lock(&self.notes);
+        let mut notes = self.notes.lock();
         if notes.len() < DIVERGENT_CHUNKS {
             let mut note = note;
             if let Some(before) = notes.remove(&key) {
@@ -94,13 +94,13 @@ impl Divergent {
 
     /// The chunks that are ready to be reconciled.
     pub fn due(&self) -> Vec<(ChunkKey, Note)> {
-        let notes = lock(&self.notes);
+        let notes = self.notes.lock();
         notes.iter().filter(|(_, n)| n.since.elapsed() >= AFTER).map(|(k, n)| (*k, n.clone())).collect()
     }
 
     /// Removes a chunk that was reconciled after [`Divergent::due`] returned `note`.
     pub fn done(&self, key: ChunkKey, note: &Note) {
-        let mut notes = lock(&self.notes);
+        let mut notes = self.notes.lock();
         // A chunk that was recorded again meanwhile stays.
         if notes.get(&key).is_some_and(|now| now.since == note.since) {
             notes.remove(&key);

@@ -4,11 +4,10 @@
 //! replica could already have the write and show it later.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use wire::id::{ChainId, SessionId};
-
-use crate::mutex::lock;
 
 type Counts = Arc<Mutex<BTreeMap<(ChainId, SessionId), usize>>>;
 
@@ -29,20 +28,20 @@ impl InFlightWrites {
     /// Counts a write as in flight.
     pub fn begin(&self, chain: ChainId, session: SessionId) -> InFlightWrite {
         let key = (chain, session);
-        *lock(&self.counts).entry(key).or_insert(0) += 1;
+        *self.counts.lock().entry(key).or_insert(0) += 1;
         InFlightWrite { counts: self.counts.clone(), key }
     }
 
     /// Whether one of these sessions has a write in flight in a chain.
     pub fn has_of(&self, chain: ChainId, blocked: impl Fn(&SessionId) -> bool) -> bool {
         let of_chain = (chain, SessionId(0))..=(chain, SessionId(u64::MAX));
-        lock(&self.counts).range(of_chain).any(|((_, session), _)| blocked(session))
+        self.counts.lock().range(of_chain).any(|((_, session), _)| blocked(session))
     }
 }
 
 impl Drop for InFlightWrite {
     fn drop(&mut self) {
-        let mut counts = lock(&self.counts);
+        let mut counts = self.counts.lock();
         if let Some(count) = counts.get_mut(&self.key) {
             *count -= 1;
             if *count == 0 {

@@ -10,7 +10,6 @@ use super::{Reads, version_query};
 use crate::cluster::rules::Access;
 use crate::config::{LIST_MAX, VERSIONS_A_QUERY};
 use crate::disk::{Disk, summary};
-use crate::mutex::lock;
 
 /// The chunks fetched at a time to list one file, at first and at most. The last page also reads chunks of the following
 /// files, and for a hole or a new file that is the first one.
@@ -49,7 +48,7 @@ pub async fn list_file(
     let view = reads.cluster.admit(map, chain, Access::Read).await?;
     if view.chain()?.head() != Some(reads.cluster.id) {
         // A listing must not show a creation or removal that only this replica has.
-        let pending = lock(&reads.pending).of_file(chain.id, ino, VERSIONS_A_QUERY);
+        let pending = reads.pending.lock().of_file(chain.id, ino, VERSIONS_A_QUERY);
         if !pending.is_empty() && version_query::resolve(reads, &view, &pending, true).await? > 0 {
             return Err(Status::Busy);
         }

@@ -17,8 +17,9 @@ pub mod stale;
 pub mod version_query;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use wire::brick::{ChainRef, RemoteReader};
 use wire::chunk::ChunkKey;
 use wire::id::{ChainId, ChunkVersion, MapEpoch};
@@ -27,7 +28,6 @@ use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::disk::Disk;
 use crate::metrics::Metrics;
-use crate::mutex::lock;
 use crate::repair::Repair;
 use divergent::Divergent;
 use in_flight::InFlightWrites;
@@ -70,7 +70,7 @@ impl Reads {
 
     /// Makes readers of a chunk ask the head first whether all replicas have `version`.
     pub fn set_pending(&self, key: ChunkKey, chain: ChainRef, version: ChunkVersion) {
-        if !lock(&self.pending).set(key, chain.id, version) {
+        if !self.pending.lock().set(key, chain.id, version) {
             self.cluster.maps.set_unpeered(chain.id);
         }
     }

@@ -19,7 +19,6 @@ use crate::cluster::ChainView;
 use crate::config::LIST_MAX;
 use crate::disk::locks::ChunkGuard;
 use crate::disk::summary;
-use crate::mutex::lock;
 use crate::repair::holes;
 
 /// Answers under the brick's last map.
@@ -47,7 +46,7 @@ pub async fn read(reads: &Reads, chain: ChainRef, look: StaleRead) -> Result<(Br
         }
         StaleRead::ListFile { ino, from, max } => {
             let is_head = view.chain()?.head() == Some(reads.cluster.id);
-            if !is_head && !lock(&reads.pending).of_file(chain.id, ino, 1).is_empty() {
+            if !is_head && !reads.pending.lock().of_file(chain.id, ino, 1).is_empty() {
                 return Err(Status::Busy);
             }
             let max = max.clamp(1, LIST_MAX) as usize;
@@ -86,9 +85,9 @@ fn check_confirmed(reads: &Reads, view: &ChainView, key: ChunkKey) -> Result<(),
     let is_confirmed = if view.chain()?.head() == Some(reads.cluster.id) {
         !reads.divergent.has_of(key, |session| blocked.contains_key(session))
     } else {
-        let cleared = lock(&reads.cleared).get(&view.chain.id).copied().unwrap_or(MapEpoch(0));
+        let cleared = reads.cleared.lock().get(&view.chain.id).copied().unwrap_or(MapEpoch(0));
         let is_cleared = cleared >= view.map.epoch || blocked.newest().is_none_or(|newest| newest < cleared);
-        is_cleared && lock(&reads.pending).find(key).is_none()
+        is_cleared && reads.pending.lock().find(key).is_none()
     };
     if is_confirmed { Ok(()) } else { Err(Status::Busy) }
 }

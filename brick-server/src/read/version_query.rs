@@ -21,7 +21,6 @@ use crate::config::VERSIONS_A_QUERY;
 use crate::disk::locks::ChunkGuard;
 use crate::disk::version_of;
 use crate::error::status_of_call;
-use crate::mutex::lock;
 
 /// At the head: returns the version of each chunk that all replicas have, where that is known.
 pub async fn answer(
@@ -66,7 +65,7 @@ async fn lock_to_query(reads: &Reads, key: ChunkKey, wait: bool) -> Result<Optio
 /// [`Status::Busy`] if there is one.
 pub async fn clear_blocked(reads: &Reads, view: &ChainView) -> Result<(), Status> {
     let (chain, now) = (view.chain.id, view.map.epoch);
-    let known = lock(&reads.cleared).get(&chain).copied().unwrap_or(MapEpoch(0));
+    let known = reads.cleared.lock().get(&chain).copied().unwrap_or(MapEpoch(0));
     if known >= now {
         return Ok(());
     }
@@ -74,7 +73,7 @@ pub async fn clear_blocked(reads: &Reads, view: &ChainView) -> Result<(), Status
         // The query names no chunk, so it cannot deadlock with the caller's chunk lock.
         resolve(reads, view, &[], true).await?;
     }
-    let mut cleared = lock(&reads.cleared);
+    let mut cleared = reads.cleared.lock();
     let known = cleared.entry(chain).or_insert(now);
     *known = (*known).max(now);
     Ok(())
@@ -119,11 +118,11 @@ pub async fn resolve(
         };
         if version_of(reads.disk.chunk(*key).await?.as_ref()) == settled {
             // A newer pending version stays.
-            lock(&reads.pending).clear(*key, *pending);
+            reads.pending.lock().clear(*key, *pending);
         } else {
             drop(chunk_lock);
             left += 1;
-            if lock(&reads.pending).find(*key) == Some(*pending) {
+            if reads.pending.lock().find(*key) == Some(*pending) {
                 ask_to_reconcile(reads, view, *key).await?;
             }
         }
@@ -142,7 +141,7 @@ pub async fn run(reads: Arc<Reads>, mut stop: watch::Receiver<bool>) {
             _ = stop.wait_for(|stop| *stop) => return,
             () = tokio::time::sleep(PERIOD) => {}
         }
-        let chains = lock(&reads.pending).chains();
+        let chains = reads.pending.lock().chains();
         for chain in chains {
             let done = tokio::select! {
                 biased;
@@ -159,13 +158,13 @@ pub async fn run(reads: Arc<Reads>, mut stop: watch::Receiver<bool>) {
 async fn sweep(reads: &Reads, chain: ChainId) -> Result<(), Status> {
     let map = reads.cluster.map();
     let Some(found) = map.chains.get(&chain) else {
-        lock(&reads.pending).clear_chain(chain);
+        reads.pending.lock().clear_chain(chain);
         return Ok(());
     };
     let here = ChainRef { id: chain, epoch: found.epoch };
     match found.state_of(reads.cluster.id) {
         None => {
-            lock(&reads.pending).clear_chain(chain);
+            reads.pending.lock().clear_chain(chain);
             return Ok(());
         }
         // A replica that does not serve keeps its pending versions until it does.
@@ -175,12 +174,12 @@ async fn sweep(reads: &Reads, chain: ChainId) -> Result<(), Status> {
     if found.head() == Some(reads.cluster.id) {
         reads.cluster.admit_now(here, Access::Read)?;
         // The copies of a head that has peered are those of the chain.
-        lock(&reads.pending).clear_chain(chain);
+        reads.pending.lock().clear_chain(chain);
         return Ok(());
     }
     // This also runs during peering, which a full table would restart.
     let view = reads.cluster.admit_now(here, Access::Inspect)?;
-    let pending_here = lock(&reads.pending).of_chain(chain);
+    let pending_here = reads.pending.lock().of_chain(chain);
     for some in pending_here.chunks(VERSIONS_A_QUERY) {
         resolve(reads, &view, some, false).await?;
     }

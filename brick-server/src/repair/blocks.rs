@@ -5,6 +5,7 @@
 //!    (`a_damaged_block_waits_for_a_copy_out_of_reach`). Resync and scrub continue without the block.
 
 use bytes::Bytes;
+use store::TRUNCATION_STEP;
 use wire::brick::{BrickReply, BrickRequest, ChainRef, Extent};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_IO_BYTES};
 use wire::id::{BrickId, ChunkVersion, MapEpoch};
@@ -16,7 +17,6 @@ use super::fragments::{Missing, Siblings};
 use super::{Repair, holes};
 use crate::cluster::ChainView;
 use crate::cluster::rules::Access;
-use crate::mutex::lock;
 
 /// Most blocks fetched in one call: 1 MiB.
 const BLOCKS_A_CALL: u32 = 256;
@@ -50,7 +50,7 @@ pub async fn repair_blocks(
     blocks: &[u32],
     unanswered: Unanswered,
 ) -> Result<(), Status> {
-    repair.metrics.corrupt_blocks.add(lock(&repair.lost).unknown(key, blocks).len() as u64);
+    repair.metrics.corrupt_blocks.add(repair.lost.lock().unknown(key, blocks).len() as u64);
     let siblings = Siblings::of(repair, &view.map, view.chain.id, key);
     let mut fetch = Fetch { repair, view, key, version, silent: Vec::new(), siblings };
     let (mut at, mut worst) = (0, Fate::Repaired);
@@ -146,11 +146,55 @@ impl Fetch<'_> {
             })
             .await?;
         if whole {
-            lock(&repair.lost).found(key, first..first + count);
+            repair.lost.lock().found(key, first..first + count);
             repair.metrics.repaired_blocks.add(u64::from(count));
         }
         Ok(whole)
     }
+}
+
+/// Fetches what a truncation to `len` keeps of a corrupt block. `None` if no replica has it.
+///
+/// The replicas truncate independently. One that has done so has a block with another checksum, so its version decides.
+///
+/// # Errors
+/// [`Status::Busy`] if a replica that may have the block does not answer.
+pub async fn fetch_kept_bytes(
+    repair: &Repair,
+    (key, version): (ChunkKey, ChunkVersion),
+    len: u32,
+) -> Result<Option<Bytes>, Status> {
+    let block = len / BLOCK_BYTES;
+    repair.metrics.corrupt_blocks.add(repair.lost.lock().unknown(key, &[block]).len() as u64);
+    let map = repair.cluster.map();
+    let header = repair.disk.chunk(key).await?;
+    let Some(chain) = header.and_then(|header| map.chains.get(&header.chain)) else { return Ok(None) };
+    let view = ChainView { chain: ChainRef { id: chain.id, epoch: chain.epoch }, map: map.clone() };
+    let truncated = ChunkVersion(version.0 + TRUNCATION_STEP);
+    let mut is_open = false;
+    for (from, _) in sources(&view, repair.cluster.id)? {
+        let request = BrickRequest::ReadCopy {
+            chain: view.chain,
+            key,
+            offset: block * BLOCK_BYTES,
+            len: len % BLOCK_BYTES,
+        };
+        match repair.cluster.ask(&view, from, request, Bytes::new()).await {
+            Ok((BrickReply::Read { version: theirs }, data)) if theirs == version || theirs >= truncated => {
+                tracing::warn!(brick = %repair.cluster.id, chunk = %key, first = block, count = 1, %from, "repaired blocks");
+                repair.lost.lock().found(key, block..block + 1);
+                repair.metrics.repaired_blocks.add(1);
+                return Ok(Some(data));
+            }
+            Ok(_) | Err(CallError::Status(Status::Corrupt)) => {}
+            Err(_) => is_open = true,
+        }
+    }
+    if is_open {
+        return Err(Status::Busy);
+    }
+    repair.note_lost(key, truncated, &[block]);
+    Ok(None)
 }
 
 /// The replicas to ask and whether each serves, serving ones first. A syncing replica may have the only good copy, and

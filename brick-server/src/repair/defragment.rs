@@ -17,7 +17,6 @@ use wire::rate_limit::RateLimit;
 use wire::status::Status;
 
 use super::Repair;
-use crate::mutex::lock;
 
 /// The most candidates. They take 10 MB.
 const MAX_CANDIDATES: usize = 1 << 18;
@@ -38,7 +37,7 @@ pub type Candidates = VecDeque<Candidate>;
 /// Makes a chunk a candidate if it is fragmented.
 pub(super) async fn consider(repair: &Repair, key: ChunkKey, header: &Header) -> Result<(), Status> {
     if header.blocks > 1 && repair.disk.run(move |store| store.is_fragmented(key)).await? {
-        let mut candidates = lock(&repair.fragmented);
+        let mut candidates = repair.fragmented.lock();
         if candidates.len() < MAX_CANDIDATES {
             candidates.push_back(Candidate { key, version: header.version, seen: Instant::now() });
         }
@@ -68,7 +67,7 @@ pub async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
 }
 
 fn next_due(repair: &Repair) -> Option<Candidate> {
-    let mut candidates = lock(&repair.fragmented);
+    let mut candidates = repair.fragmented.lock();
     candidates.front().filter(|first| first.seen.elapsed() >= repair.defragment_after)?;
     candidates.pop_front()
 }

@@ -7,7 +7,7 @@
 //! 1. A chunk is freed only under a map that has its chain without this brick, or has removed it. No newer map is installed
 //!    meanwhile, because the brick could rejoin and list the chunk as its copy (`a_chain_that_left_is_freed`).
 //! 2. That map is [saved](crate::cluster::saved_map) first. A rolled-back namespace therefore cannot make a brick free
-//!    the only copy (`hosts_rollback`).
+//!    the only copy (`slow::namespace::rollback`).
 //! 3. A chunk is freed only after its [`handoff`]. If that fails, the chunks of other chains are still freed
 //!    (`what_nobody_can_be_asked_about_is_kept`). A lost or removed chain has no replica to take a handoff
 //!    (`chunks_of_lost_and_removed_chains_are_freed`).
@@ -58,10 +58,10 @@ pub async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
                 }
             }
             // Under later maps the brick may have joined and left a chain whose chunks the pass had already seen.
-            mine = Some(now).filter(|_| repair.cluster.map().epoch == map.epoch);
+            mine = (repair.cluster.map().epoch == map.epoch).then_some(now);
             pause = RETRY_PAUSE;
         } else {
-            mine = Some(now).filter(|_| map.epoch > MapEpoch(0));
+            mine = (map.epoch > MapEpoch(0)).then_some(now);
         }
         tokio::select! {
             biased;
@@ -102,7 +102,7 @@ async fn pass(repair: &Arc<Repair>) -> Result<(), Status> {
                 Err(status) => {
                     tracing::debug!(brick = %repair.cluster.id, chunk = %key, %status, "the handoff of a chunk failed");
                     // A full replica may need no block of the next chunk, so only `Busy` skips the chain.
-                    unasked.extend(Some(header.chain).filter(|_| status == Status::Busy));
+                    unasked.extend((status == Status::Busy).then_some(header.chain));
                     outcome = Err(status);
                 }
             }

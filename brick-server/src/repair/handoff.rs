@@ -18,7 +18,6 @@ use super::Repair;
 use crate::cluster::rules::Access;
 use crate::config::PEER_DEADLINE;
 use crate::error::status_of_call;
-use crate::mutex::lock;
 
 /// Gives the serving replicas the blocks that they lack of this copy, which has `len` bytes.
 ///
@@ -122,7 +121,7 @@ async fn take(repair: &Repair, key: ChunkKey, offset: u32, offered: Bytes) -> Re
         let count = repaired.len();
         repair.metrics.repaired_blocks.add(count as u64);
         tracing::warn!(brick = %repair.cluster.id, chunk = %key, count, "repaired blocks from a brick that has left the chain");
-        lock(&repair.lost).found(key, repaired);
+        repair.lost.lock().found(key, repaired);
     }
     Ok(())
 }

@@ -13,9 +13,10 @@ pub mod recheck;
 pub mod scrub;
 mod stripes;
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use wire::chunk::ChunkKey;
 use wire::id::ChunkVersion;
 
@@ -23,7 +24,6 @@ use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::disk::Disk;
 use crate::metrics::Metrics;
-use crate::mutex::lock;
 use lost::{Cause, LostBlocks};
 use scrub::Scrubber;
 
@@ -63,17 +63,17 @@ impl Repair {
 
     /// The number of known blocks that no replica can read.
     pub fn lost_blocks(&self) -> u64 {
-        lock(&self.lost).count()
+        self.lost.lock().count()
     }
 
     /// Records corrupt blocks that no replica could supply, and logs each once.
     pub fn note_lost(&self, key: ChunkKey, version: ChunkVersion, blocks: &[u32]) {
-        let unknown = lock(&self.lost).unknown(key, blocks);
+        let unknown = self.lost.lock().unknown(key, blocks);
         for block in &unknown {
             tracing::error!(brick = %self.cluster.id, chunk = %key, block,
                 "a block is corrupt, and no reachable replica has a good copy: it is unreadable until one has, or \
                  until it is overwritten");
         }
-        lock(&self.lost).note(key, version, Cause::Checksum, unknown);
+        self.lost.lock().note(key, version, Cause::Checksum, unknown);
     }
 }

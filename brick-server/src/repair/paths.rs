@@ -25,7 +25,7 @@ use wire::layer::LayeredFile;
 use wire::meta::{ClusterReply, ClusterRequest, MAX_PATHS};
 use wire::rate_limit::BackgroundRate;
 use wire::status::Status;
-use wire::version::{Added, LAYERS};
+use wire::version::Added;
 
 use super::Repair;
 
@@ -142,9 +142,6 @@ async fn ask(repair: &Repair, numbers: Vec<Ino>) -> Result<Vec<(Ino, Bytes)>, St
 
 /// For each data number, the layered file that it belongs to.
 async fn ask_files(repair: &Repair, numbers: &[Ino]) -> Result<Vec<Option<LayeredFile>>, Status> {
-    if repair.cluster.map().version() < LAYERS {
-        return Ok(vec![None; numbers.len()]);
-    }
     let mut all = Vec::with_capacity(numbers.len());
     while all.len() < numbers.len() {
         let asked = numbers[all.len()..].iter().take(PAGE).copied().collect();

@@ -20,7 +20,6 @@ use super::blocks::{Unanswered, repair_blocks};
 use super::lost::{Cause, Damage};
 use super::scrub::view_of;
 use super::{Repair, stripes};
-use crate::mutex::lock;
 
 const CHECK_EVERY: Duration = Duration::from_millis(500);
 const RETRY_EVERY: Duration = Duration::from_secs(60);
@@ -59,7 +58,7 @@ pub async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
 
 /// A chunk that cannot be examined keeps its entry.
 async fn pass(repair: &Repair, retries: bool) {
-    let chunks = lock(&repair.lost).chunks();
+    let chunks = repair.lost.lock().chunks();
     for (key, version) in chunks {
         if let Err(status) = examine(repair, key, version, retries).await {
             tracing::debug!(brick = %repair.cluster.id, chunk = %key, %status, "a chunk still has lost blocks");
@@ -72,7 +71,7 @@ pub async fn list(repair: &Repair, after: Option<ChunkKey>) -> BrickReply {
     if after.is_none() {
         pass(repair, false).await;
     }
-    BrickReply::BadBlocks(Added(lock(&repair.lost).page(after)))
+    BrickReply::BadBlocks(Added(repair.lost.lock().page(after)))
 }
 
 /// Updates the entry of a chunk that was damaged at `version`. Unless it `retries` the repair, it reads only a chunk that
@@ -82,9 +81,9 @@ async fn examine(repair: &Repair, key: ChunkKey, version: ChunkVersion, retries:
         return Ok(());
     }
     let chunk_lock = repair.disk.lock_shared(key).await?;
-    let Some(Damage { blocks, cause, .. }) = lock(&repair.lost).get(key) else { return Ok(()) };
+    let Some(Damage { blocks, cause, .. }) = repair.lost.lock().get(key) else { return Ok(()) };
     let Some(header) = repair.disk.chunk(key).await? else {
-        lock(&repair.lost).forget(key);
+        repair.lost.lock().forget(key);
         return Ok(());
     };
     if cause == Cause::Hash {
@@ -101,7 +100,7 @@ async fn examine(repair: &Repair, key: ChunkKey, version: ChunkVersion, retries:
         Ok((readable, corrupt))
     };
     let (readable, corrupt) = repair.disk.run(sort).await?;
-    lock(&repair.lost).confirm(key, header.version, readable);
+    repair.lost.lock().confirm(key, header.version, readable);
     match view_of(repair, header.chain).filter(|_| retries) {
         Some(view) => {
             repair_blocks(repair, &view, (key, header.version), &corrupt, Unanswered::Corrupt).await

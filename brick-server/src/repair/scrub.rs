@@ -8,10 +8,11 @@
 //! 1. A restart delays no round, and a scheduled round resumes at its saved position
 //!    (`a_scrub_goes_on_after_a_restart`).
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
+use parking_lot::Mutex;
 use store::StoreError;
 use store::state::positions::{self, ScrubPosition};
 use tokio::sync::{Notify, watch};
@@ -26,7 +27,6 @@ use super::blocks::{Unanswered, repair_blocks};
 use super::{Repair, defragment, stripes};
 use crate::cluster::ChainView;
 use crate::error::status_of;
-use crate::mutex::lock;
 
 /// The scrubber checks for client I/O after the bytes of a second, but at least this many.
 const STRETCH_BYTES: u32 = 4 << 20;
@@ -57,13 +57,13 @@ pub struct Scrubber {
 impl Scrubber {
     /// The progress of the current or last round.
     pub fn report(&self) -> ScrubReport {
-        *lock(&self.report)
+        *self.report.lock()
     }
 }
 
 /// Returns the scrubber's progress. With `begin` it starts a round, unless a requested one is running.
 pub fn request(repair: &Repair, begin: bool) -> BrickReply {
-    let mut report = lock(&repair.scrubber.report);
+    let mut report = repair.scrubber.report.lock();
     if begin && !(report.running && repair.scrubber.hurried.load(Ordering::Relaxed)) {
         // The round counts as running from here on, so that the next request sees it.
         *report = ScrubReport { running: true, rounds: report.rounds, ..ScrubReport::default() };
@@ -111,7 +111,7 @@ pub async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
                 repair.scrubber.wanted.notify_one();
                 continue;
             }
-            done = round(&repair, Some(&mut bookmark).filter(|_| !hurried)) => done,
+            done = round(&repair, (!hurried).then_some(&mut bookmark)) => done,
         };
         let pause = match done {
             Ok(()) => {
@@ -122,7 +122,7 @@ pub async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
             }
             Err(status) => {
                 tracing::warn!(brick = %repair.cluster.id, %status, "the scrub was interrupted and will resume");
-                lock(&repair.scrubber.report).running = false;
+                repair.scrubber.report.lock().running = false;
                 AGAIN.min(period)
             }
         };
@@ -159,7 +159,7 @@ async fn round(repair: &Arc<Repair>, mut bookmark: Option<&mut ScrubPosition>) -
     let ScrubPosition { mut after, done_bytes, bad_chunks, lost_blocks, .. } =
         bookmark.as_deref().copied().unwrap_or_default();
     {
-        let mut report = lock(&repair.scrubber.report);
+        let mut report = repair.scrubber.report.lock();
         let rounds = report.rounds;
         *report = ScrubReport { running: true, total_bytes, done_bytes, bad_chunks, lost_blocks, rounds };
     }
@@ -187,7 +187,7 @@ async fn round(repair: &Arc<Repair>, mut bookmark: Option<&mut ScrubPosition>) -
         }
     }
     stripes::find_absent(repair).await?;
-    let mut report = lock(&repair.scrubber.report);
+    let mut report = repair.scrubber.report.lock();
     if !hurried && repair.scrubber.hurried.load(Ordering::Relaxed) {
         // A round was just requested, and the report belongs to that one.
         return Ok(());
@@ -246,7 +246,7 @@ async fn chunk(
             }
             drop(chunk_lock);
             repair.metrics.scrubbed_bytes.add(piece.into());
-            lock(&repair.scrubber.report).done_bytes += u64::from(piece);
+            repair.scrubber.report.lock().done_bytes += u64::from(piece);
             throttle.rate_limit.passed(piece.into()).await;
         }
     }
@@ -257,7 +257,7 @@ async fn chunk(
         lost = if stripes::rewrite(repair, key, fragment).await? { 0 } else { bad };
     }
     if bad > 0 {
-        let mut report = lock(&repair.scrubber.report);
+        let mut report = repair.scrubber.report.lock();
         report.bad_chunks += 1;
         report.lost_blocks += lost;
     }

@@ -22,7 +22,6 @@ use super::Repair;
 use super::fragments::{Siblings, ask_head};
 use super::lost::Cause;
 use crate::disk::Cost;
-use crate::mutex::lock;
 
 /// Chunks of another chain that are listed at a time.
 const PAGE: u32 = 1024;
@@ -62,7 +61,7 @@ pub async fn check(repair: &Repair, key: ChunkKey, found: store::Header) -> Resu
     if differs {
         rewrite(repair, key, found).await?;
     } else {
-        lock(&repair.lost).forget(key);
+        repair.lost.lock().forget(key);
     }
     Ok(differs)
 }
@@ -87,7 +86,7 @@ pub async fn rewrite(repair: &Repair, key: ChunkKey, found: store::Header) -> Re
     // The chunk keeps its version, so no other replica may have it.
     let chain = map.chains.get(&found.chain).filter(|chain| chain.members.len() == 1);
     let Some((chain, parts)) = chain.zip(decoded) else {
-        let mut lost = lock(&repair.lost);
+        let mut lost = repair.lost.lock();
         if lost.get(key).is_none() {
             tracing::error!(%brick, chunk = %key, "a fragment differs from the hash in its header, and cannot be repaired now");
         }
@@ -106,7 +105,7 @@ pub async fn rewrite(repair: &Repair, key: ChunkKey, found: store::Header) -> Re
     let switch =
         move |store: &dyn ChunkStore| store.switch(key, found.chain, found.version, found.len, staged);
     repair.cluster.run_in_epoch(ChainRef { id: chain.id, epoch: chain.epoch }, switch).await?;
-    lock(&repair.lost).forget(key);
+    repair.lost.lock().forget(key);
     repair.metrics.repaired_blocks.add(found.blocks.into());
     tracing::warn!(%brick, chunk = %key, "repaired a fragment that differed from the hash in its header");
     Ok(true)

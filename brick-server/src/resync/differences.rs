@@ -13,7 +13,6 @@ use crate::cluster::ChainView;
 use crate::config::LIST_MAX;
 use crate::disk::summary;
 use crate::error::status_of_call;
-use crate::mutex::lock;
 use crate::read::list::list;
 
 /// The most chunks that a peer reads for one reply. It may have more in a page than the asker.
@@ -32,7 +31,7 @@ pub async fn page(
     let (ours, end) = resync.disk.run(move |store| store.list(Some(chain), after, LIST_MAX as usize)).await?;
     let ours = ours.iter().map(|(key, header)| summary(*key, header)).collect();
     let mut reconciliation =
-        SetReconciliation::new(after, ours, end, |key| lock(&resync.dirty_ranges).was_missed(key));
+        SetReconciliation::new(after, ours, end, |key| resync.dirty_ranges.lock().was_missed(key));
     while let Some((after, spans)) = reconciliation.question() {
         let request = BrickRequest::CompareSpans { chain, after, spans, salt: reconciliation.salt() };
         let further = match resync.cluster.ask(view, other, request, Bytes::new()).await {

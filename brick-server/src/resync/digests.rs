@@ -16,7 +16,6 @@ use crate::cluster::ChainView;
 use crate::cluster::rules::Access;
 use crate::disk::{summary, version_of};
 use crate::error::{status_of, status_of_call};
-use crate::mutex::lock;
 use crate::repair::blocks::{Unanswered, repair_blocks};
 
 /// Pieces always begin at a block.
@@ -112,7 +111,7 @@ pub async fn pieces(
     key: ChunkKey,
 ) -> Result<BrickReply, Status> {
     let view = resync.cluster.admit(map, chain, Access::Inspect).await?;
-    lock(&resync.copied).mark(key);
+    resync.copied.lock().mark(key);
     let (header, digests) = match our_pieces(resync, &view, key).await {
         Ok((header, digests)) => (header, Some(digests)),
         Err(Status::Corrupt) => (resync.disk.chunk(key).await?, None),

@@ -19,7 +19,6 @@ use super::Resync;
 use super::dirty_ranges::DirtyRangeLog;
 use crate::cluster::rules;
 use crate::config::{DIRTY_RANGES, DIRTY_RANGES_KEPT};
-use crate::mutex::lock;
 
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
 const IDLE_PAUSE: Duration = Duration::from_millis(500);
@@ -39,7 +38,7 @@ pub fn load(held: &LockedDir) -> DirtyRangeLog {
 /// Runs until `stop`, and saves the remaining entries then. Call it before the brick accepts a write.
 pub fn run(resync: Arc<Resync>, mut stop: watch::Receiver<bool>) -> impl Future<Output = ()> {
     // The first entry that is not in the files; `None` while there are no files.
-    let mut unwritten = Some(lock(&resync.dirty_ranges).next_number());
+    let mut unwritten = Some(resync.dirty_ranges.lock().next_number());
     async move {
         let (mut pause, mut has_stopped) = (BUSY_PAUSE, false);
         while !has_stopped {
@@ -63,9 +62,9 @@ pub fn run(resync: Arc<Resync>, mut stop: watch::Receiver<bool>) -> impl Future<
 
 /// Saves the entries from number `from` on, and returns the next number.
 async fn write(resync: &Arc<Resync>, mut from: u64) -> u64 {
-    let end = lock(&resync.dirty_ranges).next_number();
+    let end = resync.dirty_ranges.lock().next_number();
     while from < end {
-        let (steps, next) = lock(&resync.dirty_ranges).since(from, BATCH_STEPS);
+        let (steps, next) = resync.dirty_ranges.lock().since(from, BATCH_STEPS);
         if let Err(error) = resync.disk.in_directory(move |dir| range_log::append(dir, &steps)).await {
             tracing::debug!(brick = %resync.cluster.id, %error, "could not save the dirty-range log; a restart will lose a part of it");
         }
@@ -76,6 +75,6 @@ async fn write(resync: &Arc<Resync>, mut from: u64) -> u64 {
 
 fn forget_old_ones(resync: &Resync) {
     if let Some(then) = Instant::now().checked_sub(DIRTY_RANGES_KEPT) {
-        lock(&resync.dirty_ranges).forget_before(then);
+        resync.dirty_ranges.lock().forget_before(then);
     }
 }

@@ -304,7 +304,7 @@ mod tests {
     fn steps_are_golden() {
         let (before, made) = (Stamp { digest: 5, ..stamp(3, 4) }, Stamp { digest: 8, ..stamp(6, 7) });
         let step = DirtyRange { key: key(2), before, made, bytes: 9..10, was_missed: true };
-        assert_eq!(postcard::to_stdvec(&step).unwrap(), [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 1]);
+        assert_eq!(postcard::to_vec(&step).unwrap(), [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 1]);
     }
 
     /// Rule 3.

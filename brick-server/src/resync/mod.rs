@@ -32,8 +32,9 @@ pub mod syncing;
 mod tombstones;
 
 use std::ops::Range;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use store::Header;
 use tokio::time::Instant;
 use wire::brick::ChunkSummary;
@@ -45,7 +46,6 @@ use wire::status::Status;
 use crate::cluster::{Cluster, rules};
 use crate::disk::Disk;
 use crate::metrics::Metrics;
-use crate::mutex::lock;
 use crate::read::Reads;
 use crate::repair::Repair;
 use copied::Copied;
@@ -117,15 +117,15 @@ impl Resync {
     ) {
         let [before, made] = copies.map(|copy| Stamp::of(copy.as_ref()));
         let was_missed = !self.cluster.map().chains.get(&chain).is_some_and(rules::is_whole);
-        lock(&self.dirty_ranges).append(DirtyRange { key, before, made, bytes, was_missed }, Instant::now());
+        self.dirty_ranges.lock().append(DirtyRange { key, before, made, bytes, was_missed }, Instant::now());
     }
 
     /// Records that a truncation has changed a chunk from `before` to `after`. The caller holds the chunk lock.
     pub fn truncated(&self, key: ChunkKey, before: Header, after: Option<Header>) {
         if after.is_none() {
-            lock(&self.tombstones).set(key, before.version, Instant::now());
+            self.tombstones.lock().set(key, before.version, Instant::now());
         }
-        if lock(&self.copied).take(key) || after.is_some() {
+        if self.copied.lock().take(key) || after.is_some() {
             // Another replica may have received a copy after its own truncation.
             self.reads.divergent.add_trimmed(key, before.chain, before.version);
         }

@@ -8,13 +8,12 @@
 //! 3. A call for an older epoch changes nothing (`an_older_epoch_changes_nothing`).
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 use wire::brick::ChainRef;
 use wire::id::{BrickId, ChainEpoch, ChainId};
-
-use crate::mutex::lock;
 
 #[derive(Debug, Clone, Copy)]
 struct Pass {
@@ -56,7 +55,7 @@ pub struct Missed {
 
 impl Drop for Missed {
     fn drop(&mut self) {
-        let mut passes = lock(&self.passes);
+        let mut passes = self.passes.lock();
         if let Some(pass) = passes.get_mut(&self.key).filter(|pass| pass.epoch == self.epoch) {
             pass.in_flight -= 1;
             pass.missed = true;
@@ -67,7 +66,7 @@ impl Drop for Missed {
 impl Passes {
     /// Returns `None` if the caller's epoch is outdated.
     fn with<T>(&self, chain: ChainRef, replica: BrickId, work: impl FnOnce(&mut Pass) -> T) -> Option<T> {
-        let mut passes = lock(&self.passes);
+        let mut passes = self.passes.lock();
         let fresh = Pass { epoch: chain.epoch, missed: true, complete: false, in_flight: 0 };
         let pass = passes.entry((chain.id, replica)).or_insert(fresh);
         if pass.epoch < chain.epoch {
@@ -79,7 +78,7 @@ impl Passes {
     /// Waits for a turn. A replica gets one request at a time in each lane, because a full one has space to assemble
     /// only a few chunks.
     pub async fn turn(&self, replica: BrickId, lane: Lane) -> OwnedMutexGuard<()> {
-        let turns = lock(&self.turns).entry((replica, lane)).or_default().clone();
+        let turns = self.turns.lock().entry((replica, lane)).or_default().clone();
         turns.lock_owned().await
     }
 

@@ -6,9 +6,9 @@
 //!    (`each_chunk_of_a_patch_is_taken_by_itself`).
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use store::ChunkStore;
 use tokio::time::Instant;
 use wire::brick::{BrickReply, ChainRef, ChunkSummary, LostBlock, PatchPart};
@@ -22,7 +22,6 @@ use super::{Resync, sectors};
 use crate::cluster::rules::Access;
 use crate::config::{PATCHING_FOR, STAGED_CHUNKS, STAGED_FOR};
 use crate::disk::{summary, version_of};
-use crate::mutex::lock;
 
 /// The copies whose patches are incomplete.
 #[derive(Debug, Default)]
@@ -41,19 +40,19 @@ struct Copy {
 impl Staging {
     /// Removes and returns the copy that `part` continues.
     fn take(&self, part: &PatchPart) -> Option<Copy> {
-        let copy = lock(&self.copies).remove(&part.to.key)?;
+        let copy = self.copies.lock().remove(&part.to.key)?;
         (*copy.assembly.to() == part.to && copy.base == part.base).then_some(copy)
     }
 
     /// Frees the blocks of copies whose next part is overdue.
     pub fn drop_abandoned(&self) {
-        lock(&self.copies).retain(|_, copy| copy.since.elapsed() < STAGED_FOR);
+        self.copies.lock().retain(|_, copy| copy.since.elapsed() < STAGED_FOR);
     }
 
     /// Keeps a copy until its next part. The oldest is evicted if there are too many.
     fn put(&self, copy: Copy) {
         self.drop_abandoned();
-        let mut copies = lock(&self.copies);
+        let mut copies = self.copies.lock();
         if copies.len() >= STAGED_CHUNKS {
             let oldest = copies.iter().min_by_key(|(_, copy)| copy.since).map(|(key, _)| *key);
             oldest.and_then(|key| copies.remove(&key));
@@ -126,7 +125,7 @@ async fn take(resync: &Resync, chain: ChainRef, mut part: PatchPart, payload: By
         return Err(Status::Busy);
     }
     if now.0 == ChunkVersion(0)
-        && let Some(buried) = lock(&resync.tombstones).over(key, part.to.version, Instant::now())
+        && let Some(buried) = resync.tombstones.lock().over(key, part.to.version, Instant::now())
     {
         return Err(Status::Behind(buried));
     }
@@ -150,7 +149,7 @@ async fn take(resync: &Resync, chain: ChainRef, mut part: PatchPart, payload: By
         (None, Some(copy)) if copy.assembly.is_before(&part.ranges) => copy,
         _ => return Err(Status::Busy),
     };
-    lock(&resync.copied).mark(key);
+    resync.copied.lock().mark(key);
     let (last, version) = (part.last, part.to.version);
     let copy = resync
         .disk

@@ -6,13 +6,11 @@
 //! 1. The done bytes never decrease, even if a pass starts over (`progress_grows_until_nothing_is_left`).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Mutex;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use wire::id::{BrickId, ChainId};
-
-use crate::mutex::lock;
 
 /// One syncing replica of one chain.
 pub type Target = (ChainId, BrickId);
@@ -52,7 +50,7 @@ pub struct Progress {
 impl Progress {
     /// Sets the replicas that need a resync. Returns those whose size is not measured yet.
     pub fn wanted(&self, copies: &BTreeSet<Target>) -> BTreeSet<Target> {
-        let mut episode = lock(&self.episode);
+        let mut episode = self.episode.lock();
         if copies.is_empty() {
             *episode = None;
             return BTreeSet::new();
@@ -70,13 +68,13 @@ impl Progress {
 
     /// Sets the size of a target.
     pub fn measured(&self, copy: Target, total: u64) {
-        if let Some(episode) = lock(&self.episode).as_mut() {
+        if let Some(episode) = self.episode.lock().as_mut() {
             episode.copies.entry(copy).or_default().total = total;
         }
     }
 
     fn with(&self, copy: Target, work: impl FnOnce(&mut Bytes)) {
-        if let Some(bytes) = lock(&self.episode).as_mut().and_then(|e| e.copies.get_mut(&copy)) {
+        if let Some(bytes) = self.episode.lock().as_mut().and_then(|e| e.copies.get_mut(&copy)) {
             work(bytes);
         }
     }
@@ -111,7 +109,7 @@ impl Progress {
 
     /// The progress; all zeros while there is no resync.
     pub fn report(&self) -> Report {
-        let episode = lock(&self.episode);
+        let episode = self.episode.lock();
         let Some(episode) = episode.as_ref() else { return Report::default() };
         let sum = |of: fn(&Bytes) -> u64| episode.copies.values().map(of).sum();
         Report {

@@ -21,7 +21,6 @@ use super::reconcile::ATTEMPTS;
 use super::{Resync, patch};
 use crate::cluster::ChainView;
 use crate::error::status_of_call;
-use crate::mutex::lock;
 
 /// Takes a peer's copy, or removes the chunk if the peer has none. Returns the new header. An error leaves this copy
 /// unchanged.
@@ -96,7 +95,7 @@ async fn pull_version(
 ) -> Result<Option<Header>, Status> {
     let summary = *assembly.to();
     let key = summary.key;
-    lock(&resync.copied).mark(key);
+    resync.copied.lock().mark(key);
     resync.cluster.throttle().await?;
     resync.free_blocks_for(&summary).await?;
     let parts = match digests {

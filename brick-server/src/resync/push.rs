@@ -28,7 +28,6 @@ use super::{Resync, patch};
 use crate::cluster::ChainView;
 use crate::disk::summary;
 use crate::error::status_of_call;
-use crate::mutex::lock;
 
 /// Fewer bytes are sent without comparing digests, because a request costs about 300 bytes.
 const NOT_WORTH_A_CALL: usize = 512;
@@ -179,7 +178,7 @@ impl<'a> Push<'a> {
         to: BrickId,
         theirs: Option<ChunkSummary>,
     ) -> Result<Push<'a>, Status> {
-        lock(&resync.copied).mark(key);
+        resync.copied.lock().mark(key);
         let ((Some(header), extents), mask) =
             resync.disk.run(move |store| Ok((store.extents(key)?, store.mask(key)?))).await?
         else {
@@ -197,7 +196,7 @@ impl<'a> Push<'a> {
             // The bytes are equal, so only the version is sent. A full brick accepts that.
             return Some((Vec::new(), Found::Written));
         }
-        match lock(&resync.dirty_ranges).between(
+        match resync.dirty_ranges.lock().between(
             mine.key,
             Stamp::of_summary(theirs.as_ref()),
             Stamp::of_summary(Some(&mine)),

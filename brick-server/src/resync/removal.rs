@@ -24,7 +24,6 @@ use crate::cluster::rules::Access;
 use crate::config::PEER_PATIENCE;
 use crate::disk::locks::ChunkGuard;
 use crate::error::status_of_call;
-use crate::mutex::lock;
 
 /// Tells the peers that a truncated chunk is gone, unless it exists here.
 pub async fn announce(
@@ -55,7 +54,7 @@ pub async fn drop_there(
     to: BrickId,
     version: ChunkVersion,
 ) -> Result<(), Status> {
-    lock(&resync.tombstones).reserve(version);
+    resync.tombstones.lock().reserve(version);
     ask(resync, view, to, BrickRequest::Drop { chain: view.chain, key, version }).await
 }
 
@@ -78,7 +77,7 @@ pub async fn spent(
 ) -> Result<BrickReply, Status> {
     check(version)?;
     let _lock = lock_soon(resync, map, chain, key).await?;
-    lock(&resync.tombstones).reserve(version);
+    resync.tombstones.lock().reserve(version);
     Ok(BrickReply::Done)
 }
 
@@ -141,7 +140,7 @@ pub async fn buried(
 
 async fn is_buried(resync: &Resync, key: ChunkKey, version: ChunkVersion) -> Result<bool, Status> {
     Ok(resync.disk.chunk(key).await?.is_none()
-        && lock(&resync.tombstones).over(key, version, Instant::now()).is_some())
+        && resync.tombstones.lock().over(key, version, Instant::now()).is_some())
 }
 
 /// Whether the writes of a dropped chunk still count as applied when they are retried.
@@ -159,7 +158,7 @@ async fn drop_here(
     version: ChunkVersion,
     writes: Writes,
 ) -> Result<(), Status> {
-    lock(&resync.tombstones).set(key, version, Instant::now());
+    resync.tombstones.lock().set(key, version, Instant::now());
     if resync.disk.chunk(key).await?.is_none_or(|header| header.version > version || header.chain != chain.id)
     {
         return Ok(());

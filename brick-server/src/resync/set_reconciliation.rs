@@ -270,7 +270,7 @@ mod tests {
                 assert!(are_in_order(after, spans.iter().map(|span| span.last)));
                 let held = take_up_to(&mut behind(theirs, after), spans.last().unwrap().last);
                 let (digests, chunks) = answer(held, &spans, reconciliation.salt());
-                cost += postcard::to_stdvec(&(after, &spans, &digests, &chunks)).unwrap().len();
+                cost += postcard::to_vec(&(after, &spans, &digests, &chunks)).unwrap().len();
                 reconciliation = match held.len() > most {
                     true => reconciliation.cut_short(held[..most].to_vec()).unwrap(),
                     false => reconciliation.answered(&digests, &chunks).unwrap(),

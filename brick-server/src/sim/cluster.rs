@@ -1,11 +1,12 @@
 //! One run of the simulation: it starts and kills bricks, injects faults, and checks the final state.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, RwLock};
 use store::ChunkStore;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -27,7 +28,6 @@ use crate::disk::commit::Committer;
 use crate::disk::locks::ChunkLocks;
 use crate::disk::pool::Pool;
 use crate::metrics::Metrics;
-use crate::mutex::lock;
 use crate::resync::dirty_ranges::DirtyRangeLog;
 use crate::server::{BrickState, Server};
 use crate::sim::clients::{CHUNKS, CLIENTS, Client, Shared};
@@ -114,7 +114,7 @@ impl TypedHandler<BrickProtocol> for Door {
     ) -> BoxFuture<'static, (Result<BrickReply, Status>, Bytes)> {
         let process = self.process.clone();
         Box::pin(process.subject(async move {
-            let server = self.server.read().ok().and_then(|server| server.clone());
+            let server = self.server.read().clone();
             let Some(server) = server else { return (Err(Status::Busy), Bytes::new()) };
             let told = tracing::enabled!(Level::DEBUG).then(|| request.clone());
             tracing::debug!(call = ?told, "comes");
@@ -159,7 +159,7 @@ impl Cluster {
         }
         let world = self.world.clone();
         let id = BrickId(number);
-        let disk = lock(&self.disks).get(&number).cloned().unwrap_or_default();
+        let disk = self.disks.lock().get(&number).cloned().unwrap_or_default();
         let store = Arc::new(SimStore::open(disk));
         let net = self.nets[&number].clone();
         net.disconnect();
@@ -211,11 +211,9 @@ impl Cluster {
         for work in brick.loops(&stopped) {
             tasks.spawn(process.clone().subject(work));
         }
-        if let Ok(mut server) = door.server.write() {
-            let answering = Server::new([id]);
-            answering.set_state(id, BrickState::Open(brick.clone()));
-            *server = Some(Arc::new(answering));
-        }
+        let answering = Server::new([id]);
+        answering.set_state(id, BrickState::Open(brick.clone()));
+        *door.server.write() = Some(Arc::new(answering));
         self.running.insert(number, Running { brick, store, process, tasks, serving, _stop: stop });
     }
 
@@ -230,7 +228,7 @@ impl Cluster {
         // tasks end in their own order.
         self.graves.push(life.serving);
         let disk = life.store.crash(&self.world);
-        lock(&self.disks).insert(number, disk);
+        self.disks.lock().insert(number, disk);
         self.world.died(BrickId(number));
     }
 

@@ -2,10 +2,11 @@
 //! namespace's rules for chains.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 use wire::id::{BootId, BrickId, ChainEpoch, ChainId, ClusterId, MapEpoch, SessionId};
@@ -16,7 +17,6 @@ use wire::meta::{
 use wire::net::{BoxFuture, Peer, TypedHandler};
 use wire::status::Status;
 
-use crate::mutex::lock;
 use crate::sim::world::World;
 
 /// A brick without a heartbeat for this long is dead.
@@ -46,11 +46,11 @@ impl SimNamespace {
     }
 
     pub fn map(&self) -> ClusterMap {
-        lock(&self.map).clone()
+        self.map.lock().clone()
     }
 
     fn change(&self, change: impl FnOnce(&mut ClusterMap)) {
-        let mut map = lock(&self.map);
+        let mut map = self.map.lock();
         change(&mut map);
         map.epoch.0 += 1;
         self.changed.notify_waiters();
@@ -77,12 +77,12 @@ impl SimNamespace {
         self.change(|map| {
             map.blocked.insert(session, map.epoch);
         });
-        lock(&self.map).epoch
+        self.map.lock().epoch
     }
 
     /// Adds a live brick to the chain, to replace a replica after its resync.
     pub fn substitute(&self, new: BrickId) {
-        if self.state_of(new).is_none() && lock(&self.map).bricks[&new].alive {
+        if self.state_of(new).is_none() && self.map.lock().bricks[&new].alive {
             self.law(|chain| {
                 chain.members.push(Replica { brick: new, state: ReplicaState::Waiting });
             });
@@ -104,7 +104,7 @@ impl SimNamespace {
 
     /// A brick has the map in which it is leaving. It leaves the chain, or resyncs if the chain still needs it.
     fn left(&self, brick: BrickId) {
-        let wanted = usize::from(lock(&self.map).replicas);
+        let wanted = usize::from(self.map.lock().replicas);
         self.law(|chain| {
             if chain.serving().count() >= wanted {
                 chain.members.retain(|m| m.brick != brick);
@@ -115,24 +115,24 @@ impl SimNamespace {
     }
 
     fn state_of(&self, brick: BrickId) -> Option<ReplicaState> {
-        lock(&self.map).chains.get(&CHAIN).and_then(|chain| chain.state_of(brick))
+        self.map.lock().chains.get(&CHAIN).and_then(|chain| chain.state_of(brick))
     }
 
     /// If a head cannot reach a replica and both send heartbeats, one of them begins to leave.
     fn part(&self) {
-        let told: Vec<_> = lock(&self.apart).iter().map(|(pair, first)| (*pair, *first)).collect();
+        let told: Vec<_> = self.apart.lock().iter().map(|(pair, first)| (*pair, *first)).collect();
         for (pair, first) in told {
             let [(head, _), (member, _)] = pair;
             let map = self.map();
             let lives = |(id, boot)| map.bricks.get(&id).is_some_and(|b| b.alive && b.boot == boot);
-            let heard = |(id, _)| lock(&self.heard).get(&id).is_some_and(|at| *at > first);
+            let heard = |(id, _)| self.heard.lock().get(&id).is_some_and(|at| *at > first);
             if !pair.into_iter().all(lives) || first.elapsed() > DEAD_AFTER {
-                lock(&self.apart).remove(&pair);
+                self.apart.lock().remove(&pair);
                 continue;
             }
             let heads = map.chains.get(&CHAIN).is_some_and(|chain| chain.head() == Some(head));
             if heads && pair.into_iter().all(heard) && self.state_of(member) == Some(ReplicaState::Serving) {
-                lock(&self.apart).remove(&pair);
+                self.apart.lock().remove(&pair);
                 let out = if self.world.dice.one_in(3) { head } else { member };
                 self.law(|chain| Self::leaves(chain, out));
             }
@@ -181,7 +181,7 @@ impl SimNamespace {
 
     fn register(&self, brick: BrickRegistration) -> ClusterReply {
         let (id, boot) = (brick.brick, brick.boot);
-        let before = lock(&self.map).bricks.get(&id).cloned();
+        let before = self.map.lock().bricks.get(&id).cloned();
         let info = BrickInfo {
             id,
             store: brick.store,
@@ -191,7 +191,7 @@ impl SimNamespace {
             boot,
             alive: true,
         };
-        lock(&self.heard).insert(id, Instant::now());
+        self.heard.lock().insert(id, Instant::now());
         let before_boot = before.as_ref().map(|info| info.boot);
         let known = before.as_ref() == Some(&info);
         let stayed = self.stayed(id);
@@ -217,7 +217,7 @@ impl SimNamespace {
         }
         let has_restarted = before_boot.is_some_and(|before| before != boot);
         if has_restarted
-            && lock(&self.map).chains.get(&CHAIN).and_then(|c| c.state_of(id)) == Some(ReplicaState::Serving)
+            && self.map.lock().chains.get(&CHAIN).and_then(|c| c.state_of(id)) == Some(ReplicaState::Serving)
         {
             self.world.loss_shows();
         }
@@ -227,7 +227,7 @@ impl SimNamespace {
     /// The bricks that kept running while this brick restarted.
     fn stayed(&self, id: BrickId) -> BTreeSet<BrickId> {
         let Some(ended) = self.world.life(id).and_then(|life| life.last_end) else { return BTreeSet::new() };
-        let map = lock(&self.map);
+        let map = self.map.lock();
         let lives_on = |info: &&BrickInfo| {
             self.world
                 .life(info.id)
@@ -244,7 +244,7 @@ impl SimNamespace {
                     loop {
                         let mut changed = std::pin::pin!(self.changed.notified());
                         changed.as_mut().enable();
-                        if lock(&self.map).epoch > after {
+                        if self.map.lock().epoch > after {
                             return;
                         }
                         changed.await;
@@ -262,32 +262,32 @@ impl SimNamespace {
                 Ok(self.register(brick))
             }
             ClusterRequest::Heartbeat { brick, boot, map: has, report, .. } => {
-                let known = lock(&self.map).bricks.get(&brick).is_some_and(|b| b.alive && b.boot == boot);
+                let known = self.map.lock().bricks.get(&brick).is_some_and(|b| b.alive && b.boot == boot);
                 if report.failed.is_some() {
                     if known {
                         self.declare_dead(&[brick]);
                     }
-                    return Ok(ClusterReply::Heartbeat { map: lock(&self.map).epoch, register: false });
+                    return Ok(ClusterReply::Heartbeat { map: self.map.lock().epoch, register: false });
                 }
                 if known {
-                    lock(&self.heard).insert(brick, Instant::now());
-                    let informed = has >= lock(&self.map).epoch;
+                    self.heard.lock().insert(brick, Instant::now());
+                    let informed = has >= self.map.lock().epoch;
                     if informed && self.state_of(brick) == Some(ReplicaState::Leaving) {
                         self.left(brick);
                     }
                 }
-                Ok(ClusterReply::Heartbeat { map: lock(&self.map).epoch, register: !known })
+                Ok(ClusterReply::Heartbeat { map: self.map.lock().epoch, register: !known })
             }
             ClusterRequest::SyncDone { chain, epoch, brick } => {
                 let fits = {
-                    let map = lock(&self.map);
+                    let map = self.map.lock();
                     let found = &map.chains[&chain];
                     found.epoch == epoch && found.state_of(brick) == Some(ReplicaState::Syncing)
                 };
                 if !fits {
                     return Err(Status::WrongMember);
                 }
-                let wanted = usize::from(lock(&self.map).replicas);
+                let wanted = usize::from(self.map.lock().replicas);
                 self.law(|chain| {
                     let member = chain.members.iter_mut().find(|m| m.brick == brick);
                     member.into_iter().for_each(|m| m.state = ReplicaState::Serving);
@@ -296,7 +296,7 @@ impl SimNamespace {
                 Ok(ClusterReply::Map(self.map()))
             }
             ClusterRequest::Unreachable { by, brick } => {
-                lock(&self.apart).entry([by, brick]).or_insert_with(Instant::now);
+                self.apart.lock().entry([by, brick]).or_insert_with(Instant::now);
                 Ok(ClusterReply::Done)
             }
             _ => Err(Status::Malformed),
@@ -313,7 +313,7 @@ impl SimNamespace {
         loop {
             tokio::time::sleep(Duration::from_millis(100)).await;
             let silent = |limit: Duration| -> Vec<BrickId> {
-                let (map, heard) = (lock(&self.map), lock(&self.heard));
+                let (map, heard) = (self.map.lock(), self.heard.lock());
                 let is_silent = |id: &BrickId| heard.get(id).is_none_or(|at| at.elapsed() > limit);
                 map.bricks.values().filter(|b| b.alive).map(|b| b.id).filter(is_silent).collect()
             };

@@ -1,14 +1,14 @@
 //! Decides which values a read may return. Each cell is written with growing numbers, by one client or by all in turn.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use wire::chunk::ChunkKey;
 use wire::durability::Holders;
 use wire::id::BrickId;
 
-use crate::mutex::lock;
 use crate::sim::world::World;
 
 /// A cell: its chunk and its offset.
@@ -63,7 +63,7 @@ impl Oracle {
     }
 
     fn with<T>(&self, cell: CellId, work: impl FnOnce(&mut Cell) -> T) -> T {
-        work(lock(&self.cells).entry(cell).or_default())
+        work(self.cells.lock().entry(cell).or_default())
     }
 
     /// The next value of a cell.
@@ -158,7 +158,7 @@ impl Oracle {
     /// # Panics
     /// If a cell does not hold its last written value.
     pub fn at_rest(&self, read: impl Fn(CellId) -> u64) {
-        for (id, cell) in lock(&self.cells).iter() {
+        for (id, cell) in self.cells.lock().iter() {
             let value = read(*id);
             assert!(!cell.forbidden.contains_key(&value), "{value} of {id:?} was refused, and stays");
             if let Some(last) = cell.acked.iter().filter(|a| a.committed).map(|a| a.value).max() {

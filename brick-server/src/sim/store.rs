@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use store::index::record::digest_of_mask;
 use store::{
     ChunkStore, Cover, Header, Lookup, PIECE_BYTES, PathRewrite, PieceDigest, Prepared, Pressure, ReadBytes,
@@ -15,7 +16,6 @@ use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_CHUNK_BYTES};
 use wire::id::{ChainId, ChunkVersion, Ino};
 use wire::version::Added;
 
-use crate::mutex::lock;
 use crate::sim::world::World;
 
 const BLOCK: usize = BLOCK_BYTES as usize;
@@ -141,7 +141,7 @@ impl SimStore {
 
     /// Simulates a power failure. Committed writes survive, and so does a random prefix of the others.
     pub fn crash(&self, world: &World) -> Disk {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.failure = Some("crashed".to_owned());
         let log = std::mem::take(&mut state.log);
         let kept = match world.dice.below(3) {
@@ -159,18 +159,18 @@ impl SimStore {
     }
 
     pub fn set_full(&self, full: bool) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         (state.full, state.stuffed) = (full, false);
     }
 
     /// Fills the disk completely, so that commits fail too.
     pub fn stuff(&self) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         (state.full, state.stuffed) = (true, true);
     }
 
     pub fn contents(&self) -> Disk {
-        lock(&self.state).live.clone()
+        self.state.lock().live.clone()
     }
 }
 
@@ -188,13 +188,13 @@ fn bytes_of(chunk: &Chunk, offset: u32, end: u32) -> Vec<u8> {
 
 impl ChunkStore for SimStore {
     fn chunk(&self, key: ChunkKey) -> Result<Option<Header>, StoreError> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         state.check()?;
         Ok(state.live.get(&key).map(|chunk| chunk.header))
     }
 
     fn read(&self, key: ChunkKey, offset: u32, len: u32) -> Result<ReadBytes, StoreError> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         state.check()?;
         let Some(chunk) = state.live.get(&key) else {
             return Ok(ReadBytes { version: ChunkVersion(0), data: Bytes::new() });
@@ -221,7 +221,7 @@ impl ChunkStore for SimStore {
         change: WriteOp,
         data: &Bytes,
     ) -> Result<Prepared, StoreError> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         state.check()?;
         let old = state.live.get(&key);
         let version = old.map_or(ChunkVersion(0), |chunk| chunk.header.version);
@@ -300,7 +300,7 @@ impl ChunkStore for SimStore {
         writer: Option<WriterId>,
         to: ChunkVersion,
     ) -> Result<Header, StoreError> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.check()?;
         let Edit { key, base, end, blocks, masked } = prepared.open()?;
         let found = state.live.get(&key).cloned();
@@ -333,7 +333,7 @@ impl ChunkStore for SimStore {
     }
 
     fn stage(&self, staged: &mut Staged, offset: u32, data: &Bytes) -> Result<(), StoreError> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         state.check()?;
         if state.full {
             return Err(StoreError::NoSpace);
@@ -373,7 +373,7 @@ impl ChunkStore for SimStore {
         len: u32,
         mut staged: Staged,
     ) -> Result<(), StoreError> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.check()?;
         let blocks: Parts = staged.take()?;
         if len > MAX_CHUNK_BYTES || version.0 == 0 {
@@ -386,7 +386,7 @@ impl ChunkStore for SimStore {
     }
 
     fn set_version(&self, key: ChunkKey, chain: ChainId, version: ChunkVersion) -> Result<(), StoreError> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.check()?;
         let empty = Header { chain, version, len: 0, blocks: 0, digest: 0, delta_blocks: 0, writer: None };
         let mut chunk = state.live.get(&key).cloned().unwrap_or(Chunk::empty(empty));
@@ -397,7 +397,7 @@ impl ChunkStore for SimStore {
     }
 
     fn remove(&self, key: ChunkKey, up_to: ChunkVersion) -> Result<Option<Truncated>, StoreError> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.check()?;
         let Some(before) = state.live.get(&key).map(|c| c.header).filter(|h| h.version <= up_to) else {
             return Ok(None);
@@ -407,7 +407,7 @@ impl ChunkStore for SimStore {
     }
 
     fn truncate(&self, key: ChunkKey, len: u32) -> Result<Option<Truncated>, StoreError> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.check()?;
         let Some(Chunk { header: before, mut blocks, mut mask }) =
             state.live.get(&key).filter(|chunk| chunk.header.len > len).cloned()
@@ -425,6 +425,15 @@ impl ChunkStore for SimStore {
         Ok(Some(Truncated { before, freed_blocks }))
     }
 
+    fn truncate_corrupt(
+        &self,
+        key: ChunkKey,
+        len: u32,
+        _: Option<&[u8]>,
+    ) -> Result<Option<Truncated>, StoreError> {
+        self.truncate(key, len)
+    }
+
     fn repair(&self, _: ChunkKey, _: ChunkVersion, _: u32, _: &[u8]) -> Result<bool, StoreError> {
         Ok(false)
     }
@@ -436,7 +445,7 @@ impl ChunkStore for SimStore {
         max: usize,
     ) -> Result<(Vec<(ChunkKey, Header)>, bool), StoreError> {
         use std::ops::Bound::{Excluded, Unbounded};
-        let state = lock(&self.state);
+        let state = self.state.lock();
         state.check()?;
         let from = after.map_or(Unbounded, Excluded);
         let mut found: Vec<_> = state
@@ -452,7 +461,7 @@ impl ChunkStore for SimStore {
     }
 
     fn extents(&self, key: ChunkKey) -> Result<(Option<Header>, Vec<Extent>), StoreError> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         state.check()?;
         let Some(chunk) = state.live.get(&key) else { return Ok((None, Vec::new())) };
         let mut extents: Vec<Extent> = Vec::new();
@@ -469,14 +478,14 @@ impl ChunkStore for SimStore {
     }
 
     fn mask(&self, key: ChunkKey) -> Result<Mask, StoreError> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         state.check()?;
         Ok(state.live.get(&key).map(Chunk::mask).unwrap_or_default())
     }
 
     /// A clone is a copy here.
     fn shared_blocks(&self, _: ChunkKey) -> Result<Vec<u32>, StoreError> {
-        lock(&self.state).check()?;
+        self.state.lock().check()?;
         Ok(Vec::new())
     }
 
@@ -486,7 +495,7 @@ impl ChunkStore for SimStore {
         blocks: Range<u32>,
         how: Lookup,
     ) -> Result<Option<Vec<Cover>>, StoreError> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         state.check()?;
         let of = |chunk: &Chunk| blocks.map(|block| chunk.cover(block)).collect();
         // Every lookup takes the disk's time, so that other requests come in between.
@@ -494,7 +503,7 @@ impl ChunkStore for SimStore {
     }
 
     fn pieces(&self, key: ChunkKey) -> Result<(Option<Header>, Vec<PieceDigest>), StoreError> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         state.check()?;
         let Some(chunk) = state.live.get(&key) else { return Ok((None, Vec::new())) };
         let len = chunk.header.len;
@@ -534,7 +543,7 @@ impl ChunkStore for SimStore {
     }
 
     fn commit(&self) -> Result<(), StoreError> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.check()?;
         if state.stuffed {
             return Err(StoreError::NoSpace);
@@ -550,22 +559,22 @@ impl ChunkStore for SimStore {
     }
 
     fn pressure(&self) -> Pressure {
-        if lock(&self.state).log.is_empty() { Pressure::Clean } else { Pressure::Some }
+        if self.state.lock().log.is_empty() { Pressure::Clean } else { Pressure::Some }
     }
 
     fn usage(&self) -> Usage {
-        Usage { free_bytes: 1 << 40, chunks: lock(&self.state).live.len() as u64, ..Usage::default() }
+        Usage { free_bytes: 1 << 40, chunks: self.state.lock().live.len() as u64, ..Usage::default() }
     }
 
     fn has_space(&self, _: u64) -> bool {
-        !lock(&self.state).full
+        !self.state.lock().full
     }
 
     fn failure(&self) -> Option<String> {
-        lock(&self.state).failure.clone()
+        self.state.lock().failure.clone()
     }
 
     fn fail(&self, why: String) {
-        lock(&self.state).failure.get_or_insert(why);
+        self.state.lock().failure.get_or_insert(why);
     }
 }

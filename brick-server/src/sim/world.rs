@@ -1,17 +1,16 @@
 //! The shared state of a simulation: the seeded RNG, the fault schedule, and the running processes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::task::Waker;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use wire::fuzz::Random;
 use wire::id::{BootId, BrickId, NodeId};
 use wire::net::{Fate, FaultSchedule, Identity};
-
-use crate::mutex::lock;
 
 /// The generator that all tasks of a simulation share.
 #[derive(Debug)]
@@ -24,7 +23,7 @@ impl Dice {
 
     /// A random number below `n`.
     pub fn below(&self, n: u64) -> u64 {
-        lock(&self.0).below(n)
+        self.0.lock().below(n)
     }
 
     pub fn one_in(&self, n: u64) -> bool {
@@ -68,7 +67,7 @@ impl Process {
     }
 
     fn wake(&self) {
-        let wakers: Vec<Waker> = lock(&self.wakers).values().cloned().collect();
+        let wakers: Vec<Waker> = self.wakers.lock().values().cloned().collect();
         wakers.into_iter().for_each(Waker::wake);
     }
 
@@ -87,7 +86,7 @@ impl Process {
                 false => work.as_mut().poll(cx),
             };
             if done.is_pending() {
-                let mut wakers = lock(&self.wakers);
+                let mut wakers = self.wakers.lock();
                 match wakers.get_mut(&number) {
                     Some(waker) => waker.clone_from(cx.waker()),
                     None => drop(wakers.insert(number, cx.waker().clone())),
@@ -103,7 +102,7 @@ struct Gone<'a>(&'a Process, u64);
 
 impl Drop for Gone<'_> {
     fn drop(&mut self) {
-        lock(&self.0.wakers).remove(&self.1);
+        self.0.wakers.lock().remove(&self.1);
     }
 }
 
@@ -179,7 +178,7 @@ impl World {
     }
 
     pub fn cut(&self, node: NodeId, cut: bool) {
-        let mut all = lock(&self.cut);
+        let mut all = self.cut.lock();
         if cut {
             all.insert(node)
         } else {
@@ -189,7 +188,7 @@ impl World {
 
     /// Partitions two nodes that others can still reach. Without `both_ways`, only `a` cannot reach `b`.
     pub fn part(&self, a: NodeId, b: NodeId, both_ways: bool) {
-        let mut all = lock(&self.parted);
+        let mut all = self.parted.lock();
         all.insert([a, b]);
         if both_ways {
             all.insert([b, a]);
@@ -197,11 +196,11 @@ impl World {
     }
 
     pub fn join(&self, a: NodeId, b: NodeId) {
-        lock(&self.parted).retain(|pair| *pair != [a, b] && *pair != [b, a]);
+        self.parted.lock().retain(|pair| *pair != [a, b] && *pair != [b, a]);
     }
 
     pub fn slow_down(&self, brick: BrickId, slow: bool) {
-        let mut all = lock(&self.slow);
+        let mut all = self.slow.lock();
         if slow {
             all.insert(brick)
         } else {
@@ -210,12 +209,12 @@ impl World {
     }
 
     pub fn at_address(&self, number: u64, node: NodeId) {
-        lock(&self.addresses).insert(number, node);
+        self.addresses.lock().insert(number, node);
     }
 
     /// Marks an address as having no listener.
     pub fn no_address(&self, number: u64) {
-        lock(&self.addresses).remove(&number);
+        self.addresses.lock().remove(&number);
     }
 
     pub fn crash_count(&self) -> u64 {
@@ -223,14 +222,14 @@ impl World {
     }
 
     pub fn born(&self, brick: BrickId, boot: BootId) {
-        let mut lives = lock(&self.lives);
+        let mut lives = self.lives.lock();
         let last_end = lives.get(&brick).map(|_| Instant::now());
         let last_end = lives.get(&brick).and_then(|life| life.last_end).or(last_end);
         lives.insert(brick, Life { boot, born: Instant::now(), alive: true, last_end });
     }
 
     pub fn died(&self, brick: BrickId) {
-        if let Some(life) = lock(&self.lives).get_mut(&brick) {
+        if let Some(life) = self.lives.lock().get_mut(&brick) {
             life.alive = false;
             life.last_end = Some(Instant::now());
         }
@@ -243,16 +242,16 @@ impl World {
     }
 
     pub fn life(&self, brick: BrickId) -> Option<Life> {
-        lock(&self.lives).get(&brick).copied()
+        self.lives.lock().get(&brick).copied()
     }
 
     /// Records the serving replicas of a chain epoch, the head first.
     pub fn serving(&self, epoch: u64, now: &[BrickId]) {
-        let (mut heads, head) = (lock(&self.heads), now.first().copied());
+        let (mut heads, head) = (self.heads.lock(), now.first().copied());
         if heads.last().is_none_or(|(_, last)| *last != head) {
             heads.push((epoch, head));
         }
-        let mut serving = lock(&self.serving);
+        let mut serving = self.serving.lock();
         serving.retain(|brick, _| now.contains(brick));
         for brick in now {
             serving.entry(*brick).or_insert_with(Instant::now);
@@ -261,19 +260,19 @@ impl World {
 
     /// The position, among all past heads, of the head at a chain epoch.
     pub fn tenure(&self, epoch: u64) -> u64 {
-        lock(&self.heads).iter().filter(|(since, _)| *since <= epoch).count() as u64
+        self.heads.lock().iter().filter(|(since, _)| *since <= epoch).count() as u64
     }
 
     /// Whether this incarnation of a brick is alive and has served without a break since `since`.
     pub fn kept(&self, brick: BrickId, boot: BootId, since: Instant) -> bool {
         let same = self.life(brick).is_some_and(|life| life.alive && life.boot == boot);
-        same && lock(&self.serving).get(&brick).is_some_and(|at| *at <= since)
+        same && self.serving.lock().get(&brick).is_some_and(|at| *at <= since)
     }
 
     /// How long a piece of work of a brick's store takes.
     pub fn disk_delay(&self, brick: BrickId) -> Duration {
         self.step(1);
-        if lock(&self.slow).contains(&brick) {
+        if self.slow.lock().contains(&brick) {
             return self.dice.ms(20, 900);
         }
         match self.dice.below(64) {
@@ -293,12 +292,12 @@ impl FaultSchedule for Sky {
         world.step(to << 8 | u64::from(from.node.0[0]));
         let dice = &world.dice;
         let is_cut = {
-            let cut = lock(&world.cut);
-            let target = lock(&world.addresses).get(&to).copied();
-            let parted = |node: NodeId| lock(&world.parted).contains(&[from.node, node]);
+            let cut = world.cut.lock();
+            let target = world.addresses.lock().get(&to).copied();
+            let parted = |node: NodeId| world.parted.lock().contains(&[from.node, node]);
             cut.contains(&from.node) || target.is_some_and(|node| cut.contains(&node) || parted(node))
         };
-        if !lock(&world.addresses).contains_key(&to) {
+        if !world.addresses.lock().contains_key(&to) {
             // The address has no listener.
             return Fate { arrives_after: None, breaks_after: Some(Duration::ZERO), ..Fate::default() };
         }

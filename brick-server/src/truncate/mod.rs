@@ -6,29 +6,30 @@
 //! 3. A late request removes nothing that was written since a truncation was answered. This covers an older order
 //!    (`an_older_trim_takes_nothing`), a duplicate (`a_trim_that_comes_twice_takes_nothing_more`) and an order from an
 //!    older map (`a_trim_by_an_earlier_map_takes_nothing`).
+//! 4. A corrupt block stops no truncation (`a_truncation_passes_a_corrupt_block`).
 
 mod orders;
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use store::StoreError;
 use tokio::time::Instant;
-use wire::brick::{BrickReply, ChainRef, MAX_TRUNCATIONS, Truncated, Truncation, TruncationOrder};
+use wire::brick::{BrickReply, MAX_TRUNCATIONS, Truncated, Truncation, TruncationOrder};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_CHUNK_BYTES, MIN_CHUNK_BYTES};
 use wire::id::{ChunkVersion, Ino, MapEpoch};
 use wire::map::Chain;
 use wire::status::{Advice, Status};
 
-use crate::cluster::{ChainView, Cluster, grants};
+use crate::cluster::{Cluster, grants};
 use crate::config::TRIM_PAGE;
 use crate::disk::{Disk, key_before};
 use crate::error::status_of;
 use crate::metrics::Metrics;
-use crate::mutex::lock;
 use crate::repair::Repair;
-use crate::repair::blocks::{Unanswered, repair_blocks};
+use crate::repair::blocks::fetch_kept_bytes;
 use crate::resync::Resync;
 use orders::Orders;
 
@@ -92,7 +93,7 @@ async fn truncate_file(
     if !(MIN_CHUNK_BYTES..=MAX_CHUNK_BYTES).contains(&chunk_bytes) {
         return Err(Status::Malformed);
     }
-    if let Some(answer) = lock(&truncations.orders).came(ino, order, Instant::now())? {
+    if let Some(answer) = truncations.orders.lock().came(ino, order, Instant::now())? {
         return Ok(answer);
     }
     truncations.cluster.need_map(map).await?;
@@ -128,7 +129,7 @@ async fn truncate_file(
     }
     truncations.disk.commit().await?;
     let answer = Truncated { freed_bytes, truncated_chunks: cut_chunks };
-    lock(&truncations.orders).done(ino, order, answer);
+    truncations.orders.lock().done(ino, order, answer);
     Ok(answer)
 }
 
@@ -144,7 +145,7 @@ impl Job<'_> {
     /// Rule 3. The caller holds the chunk lock, so a write under a later map has already installed that map.
     fn is_due(&self) -> Result<(), Status> {
         let is_due = self.truncations.cluster.map().epoch <= self.map
-            && lock(&self.truncations.orders).is_due(self.ino, self.order);
+            && self.truncations.orders.lock().is_due(self.ino, self.order);
         if is_due { Ok(()) } else { Err(Status::Busy) }
     }
 }
@@ -188,12 +189,12 @@ async fn shorten(
 ) -> Result<Option<store::Truncated>, Status> {
     let attempt = || truncations.disk.try_run(move |store| store.truncate(key, len));
     match attempt().await? {
-        Err(StoreError::Corrupt { version, blocks, .. }) => {
-            let Some(header) = truncations.disk.chunk(key).await? else { return Ok(None) };
-            let map = truncations.cluster.map();
-            let Some(chain) = map.chains.get(&header.chain) else { return Err(Status::Corrupt) };
-            let view = ChainView { chain: ChainRef { id: chain.id, epoch: chain.epoch }, map: map.clone() };
-            repair_blocks(&truncations.repair, &view, (key, version), &blocks, Unanswered::Busy).await?;
+        Err(StoreError::Corrupt { version, .. }) => {
+            let kept = fetch_kept_bytes(&truncations.repair, (key, version), len).await?;
+            return truncations
+                .disk
+                .run(move |store| store.truncate_corrupt(key, len, kept.as_deref()))
+                .await;
         }
         Err(StoreError::NoSpace) => truncations.disk.commit().await?,
         other => return other.map_err(|e| status_of(&e)),

@@ -17,9 +17,9 @@ use crate::disk::Cost;
 use crate::error::status_of;
 use crate::repair::blocks::{Unanswered, repair_blocks};
 
-/// The further commits for which an overwrite on a full brick waits before it answers "busy". The limit breaks a
-/// deadlock between two full bricks whose writes wait for each other.
-const CROWDED_ROUNDS: usize = 4;
+/// The repairs and commits for which a write waits before it answers "busy". Both of its end blocks can be corrupt. The
+/// limit breaks a deadlock between two full bricks whose writes wait for each other.
+const ROUNDS: usize = 5;
 
 /// Rejects a change that no chunk can have with [`Status::Malformed`].
 pub fn check_range(key: ChunkKey, change: &WriteOp, payload: &Bytes) -> Result<(), Status> {
@@ -56,19 +56,18 @@ pub async fn prepare_with_repair(
         let cost = if len < BULK_BYTES { writes.disk.cost_of(key, change, len) } else { Cost::Bulk };
         writes.disk.try_run_as(cost, move |store| store.prepare(key, base, change, &payload))
     };
-    match attempt().await? {
-        Err(StoreError::Corrupt { version, blocks, .. }) => {
-            repair_blocks(&writes.repair, view, (key, version), &blocks, Unanswered::Busy).await?;
-        }
-        Err(StoreError::NoSpace | StoreError::ReserveBusy) => {
-            writes.resync.staging.drop_abandoned();
-            writes.disk.commit().await?;
-        }
-        other => return other.map_err(|e| status_of(&e)),
-    }
-    for _ in 0..CROWDED_ROUNDS {
+    let mut has_committed = false;
+    for _ in 0..ROUNDS {
         match attempt().await? {
-            Err(StoreError::ReserveBusy) => writes.disk.commit().await?,
+            Err(StoreError::Corrupt { version, blocks, .. }) => {
+                repair_blocks(&writes.repair, view, (key, version), &blocks, Unanswered::Busy).await?;
+            }
+            Err(StoreError::NoSpace) if has_committed => return Err(status_of(&StoreError::NoSpace)),
+            Err(StoreError::NoSpace | StoreError::ReserveBusy) => {
+                writes.resync.staging.drop_abandoned();
+                writes.disk.commit().await?;
+                has_committed = true;
+            }
             other => return other.map_err(|e| status_of(&e)),
         }
     }

@@ -13,7 +13,6 @@ use wire::status::Status;
 use super::Writes;
 use super::replies::Reply;
 use crate::cluster::rules::Access;
-use crate::mutex::lock;
 use crate::resync::reconcile::reconcile_all;
 
 /// Cancels a write, unless the head has applied it.
@@ -26,7 +25,7 @@ pub async fn cancel(writes: &Writes, map: MapEpoch, write: AbandonedWrite) -> Re
     // A late attempt counts as a duplicate. No client waits for this reply.
     let members = vec![(writes.cluster.id, writes.cluster.boot)];
     let reply = Reply { epoch: chain.epoch, version: ChunkVersion(0), allocated_delta_bytes: 0, members };
-    lock(&writes.replies).record(key, writer, reply);
+    writes.replies.lock().record(key, writer, reply);
     reconcile_all(&writes.resync, &view, key).await?;
     writes.disk.commit().await?;
     Ok(BrickReply::Done)

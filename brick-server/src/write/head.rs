@@ -30,7 +30,6 @@ use crate::cluster::ChainView;
 use crate::cluster::grants::Admission;
 use crate::cluster::rules::Access;
 use crate::disk::version_of;
-use crate::mutex::lock;
 use crate::read::layers::inherited_bytes;
 use crate::resync::pull::pull;
 use crate::resync::reconcile::reconcile_all;
@@ -107,7 +106,7 @@ impl Drop for Unfinished<'_> {
 
 /// Rejects a late duplicate of a request whose reply the client already has.
 fn check_wanted(writes: &Writes, request: &Request<'_>) -> Result<(), Status> {
-    let wanted = lock(&writes.replies).is_wanted(request.writer, request.answered_below);
+    let wanted = writes.replies.lock().is_wanted(request.writer, request.answered_below);
     if wanted { Ok(()) } else { Err(Status::Malformed) }
 }
 
@@ -134,7 +133,7 @@ async fn carry_out(
 ) -> Result<BrickReply, Status> {
     let Request { chain, key, writer, change, .. } = request;
     check_wanted(writes, &request)?;
-    let known = lock(&writes.replies).find(key, writer, chain.epoch);
+    let known = writes.replies.lock().find(key, writer, chain.epoch);
     if let Some(answer) = known {
         if answer.epoch == chain.epoch && !answer.members.is_empty() {
             return Ok(reply(answer));
@@ -183,7 +182,7 @@ async fn carry_out_at(
 ) -> Result<Done, Status> {
     let Request { chain, key, writer, change, .. } = request;
     let base = version_of(header.as_ref());
-    let to = lock(&writes.resync.tombstones).next_version(base);
+    let to = writes.resync.tombstones.lock().next_version(base);
     let forward =
         |fed| BrickRequest::Forward { chain: view.chain, key, writer, base, to, change, pipelined: fed };
     let bytes = payload.len();
@@ -263,7 +262,7 @@ fn finish(writes: &Writes, request: &Request<'_>, done: Done) -> BrickReply {
     let Done { version, allocated_delta_bytes, members, bytes } = done;
     let members = [(writes.cluster.id, writes.cluster.boot)].into_iter().chain(members).collect();
     let answer = Reply { epoch: request.chain.epoch, version, allocated_delta_bytes, members };
-    lock(&writes.replies).record(request.key, request.writer, answer.clone());
+    writes.replies.lock().record(request.key, request.writer, answer.clone());
     writes.metrics.changes.add(1);
     writes.metrics.change_bytes.add(bytes as u64);
     reply(answer)

@@ -13,7 +13,7 @@ pub mod pipeline;
 pub mod replica;
 pub mod replies;
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use crate::cluster::Cluster;
 use crate::disk::Disk;
@@ -21,6 +21,7 @@ use crate::metrics::Metrics;
 use crate::read::Reads;
 use crate::repair::Repair;
 use crate::resync::{Needs, Resync};
+use parking_lot::Mutex;
 use payloads::Payloads;
 use pipeline::Pipeline;
 use replies::Replies;

@@ -16,12 +16,13 @@
 
 use std::collections::BTreeMap;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{Stream, StreamExt, stream};
+use parking_lot::Mutex;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout};
@@ -35,7 +36,6 @@ use super::Writes;
 use crate::cluster::ChainView;
 use crate::cluster::rules::Access;
 use crate::config::PEER_PATIENCE;
-use crate::mutex::lock;
 
 /// The most segments of one payload. Each replica adds the time of one segment to a write, and each segment costs a
 /// request.
@@ -72,7 +72,7 @@ impl Windows {
     /// The window of a route. It lives while any caller holds it.
     fn along(&self, view: &ChainView, members: &[BrickId]) -> Arc<Semaphore> {
         let route = members.iter().filter_map(|replica| view.map.endpoint_of(*replica).copied()).collect();
-        let mut windows = lock(&self.0);
+        let mut windows = self.0.lock();
         windows.retain(|_, window| Arc::strong_count(window) > 1);
         windows.entry(route).or_insert_with(|| Arc::new(Semaphore::new(WINDOW_BYTES * members.len()))).clone()
     }
@@ -118,7 +118,7 @@ pub async fn send_ahead(
     }
     let view = writes.cluster.admit_now(chain, Access::Write).ok()?;
     view.check_session(writer.session).ok()?;
-    if lock(&writes.replies).find(key, writer, chain.epoch).is_some() {
+    if writes.replies.lock().find(key, writer, chain.epoch).is_some() {
         return None;
     }
     let mut members = behind(&view, writes.cluster.id).ok()?;
@@ -220,7 +220,7 @@ pub async fn receive(
     // This does not wait for a newer map. That needs the disk, and a waiting segment blocks all chains on its route.
     let view = writes.cluster.admit_now(chain, Access::Apply)?;
     let next = behind(&view, writes.cluster.id)?.first().copied();
-    lock(&writes.payloads).put(feed, offset, segment.clone(), Instant::now());
+    writes.payloads.lock().put(feed, offset, segment.clone(), Instant::now());
     writes.metrics.fed_bytes.add(segment.len() as u64);
     writes.metrics.fed_segments.add(1);
     let further = match next {
@@ -238,6 +238,6 @@ fn behind(view: &ChainView, me: BrickId) -> Result<Vec<BrickId>, Status> {
 /// Discards payloads whose write never came, until `stop`.
 pub async fn expire_payloads(writes: Arc<Writes>, mut stop: watch::Receiver<bool>) {
     while timeout(EXPIRY_PERIOD, stop.wait_for(|stop| *stop)).await.is_err() {
-        lock(&writes.payloads).expire(Instant::now());
+        writes.payloads.lock().expire(Instant::now());
     }
 }

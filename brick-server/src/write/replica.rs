@@ -13,7 +13,6 @@ use super::replies::Reply;
 use super::{Writes, clone};
 use crate::cluster::rules::Access;
 use crate::disk::version_of;
-use crate::mutex::lock;
 
 /// The fields of [`wire::brick::BrickRequest::Forward`].
 #[derive(Debug, Clone, Copy)]
@@ -46,7 +45,7 @@ pub async fn apply(
     payload: Bytes,
 ) -> Result<BrickReply, Status> {
     let Request { chain, key, writer, base, to, change, fed } = request;
-    let payload = match fed.map(|feed| lock(&writes.payloads).take(feed)) {
+    let payload = match fed.map(|feed| writes.payloads.lock().take(feed)) {
         None => payload,
         Some(None) => return Ok(BrickReply::PayloadMissing),
         Some(Some(segments)) => {
@@ -80,7 +79,7 @@ pub async fn apply(
     }
     let serving = view.chain()?.state_of(writes.cluster.id) == Some(ReplicaState::Serving);
     let is_buried =
-        header.is_none() && lock(&writes.resync.tombstones).over(key, to, Instant::now()).is_some();
+        header.is_none() && writes.resync.tombstones.lock().over(key, to, Instant::now()).is_some();
     let has_other_source = match source {
         Some((from, stamp)) => clone::source_stamp(&writes.disk, chain.id, from).await? != Some(stamp),
         None => false,
@@ -110,6 +109,6 @@ pub async fn apply(
         allocated_delta_bytes: i64::from(header.delta_blocks) * i64::from(wire::chunk::BLOCK_BYTES),
         members: Vec::new(),
     };
-    lock(&writes.replies).record(key, writer, answer);
+    writes.replies.lock().record(key, writer, answer);
     Ok(done(header.version, header.delta_blocks))
 }

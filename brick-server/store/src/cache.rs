@@ -10,9 +10,9 @@
 //! 4. A long pass over one file copies only samples, until a second reader hits one (`long_pass_is_only_sampled`).
 
 use std::io;
-use std::sync::Mutex;
 
 use memmap2::{Advice, MmapMut};
+use parking_lot::Mutex;
 use quick_cache::unsync::Cache;
 use quick_cache::{DefaultHashBuilder, Lifecycle, OptionsBuilder, UnitWeighter};
 use wire::id::Ino;
@@ -20,7 +20,6 @@ use wire::id::Ino;
 use crate::checksum;
 use crate::disk::BLOCK;
 use crate::index::record::Slot;
-use crate::mutex::lock;
 
 /// The share of the cache that one pass cannot evict. New blocks wait in the rest for their second reader.
 const PROTECTED_SHARE: f64 = 0.75;
@@ -56,10 +55,6 @@ struct Evictions;
 
 impl Lifecycle<u64, usize> for Evictions {
     type RequestState = Vec<usize>;
-
-    fn begin_request(&self) -> Vec<usize> {
-        Vec::new()
-    }
 
     fn on_evict(&self, evicted: &mut Vec<usize>, _position: u64, frame: usize) {
         evicted.push(frame);
@@ -115,7 +110,7 @@ impl ReadCache {
 
     /// Copies a block to `into`, and verifies it. After a miss, `into` has undefined content.
     pub fn get(&self, slot: Slot, into: &mut [u8]) -> bool {
-        let Some(frames) = self.0.as_ref().map(lock) else { return false };
+        let Some(frames) = self.0.as_ref().map(Mutex::lock) else { return false };
         let Some(&frame) = frames.by_position.get(&slot.position) else { return false };
         into.copy_from_slice(&frames.memory[frame..][..BLOCK]);
         drop(frames);
@@ -128,7 +123,7 @@ impl ReadCache {
 
     /// Counts the hits and misses of one read of a file, in blocks.
     pub fn count_read(&self, file: Ino, hits: u64, misses: u64) -> Admission {
-        let Some(mut frames) = self.0.as_ref().map(lock) else { return Admission::Samples };
+        let Some(mut frames) = self.0.as_ref().map(Mutex::lock) else { return Admission::Samples };
         let earlier = frames.misses.get(&file).filter(|_| hits == 0).map_or(0, |misses| *misses);
         frames.misses.insert(file, earlier + misses);
         let unprotected = frames.by_position.capacity() as f64 * (1.0 - PROTECTED_SHARE);
@@ -138,16 +133,16 @@ impl ReadCache {
 
     /// Keeps a copy of a verified block. The caller must keep the block from being freed meanwhile.
     pub fn insert(&self, position: u64, block: &[u8]) {
-        let Some(mut frames) = self.0.as_ref().map(lock) else { return };
+        let Some(mut frames) = self.0.as_ref().map(Mutex::lock) else { return };
         let Some(frame) = frames.free.pop() else { return };
         frames.memory[frame..][..BLOCK].copy_from_slice(block);
-        let evicted = frames.by_position.insert_with_lifecycle(position, frame);
-        frames.free.extend(evicted);
+        let Frames { by_position, free, .. } = &mut *frames;
+        by_position.insert_with_lifecycle(position, frame, free);
     }
 
     /// Removes a block.
     pub fn forget(&self, position: u64) {
-        let Some(mut frames) = self.0.as_ref().map(lock) else { return };
+        let Some(mut frames) = self.0.as_ref().map(Mutex::lock) else { return };
         if let Some((_, frame)) = frames.by_position.remove(&position) {
             frames.free.push(frame);
         }
@@ -156,13 +151,14 @@ impl ReadCache {
     /// The positions of the cached blocks.
     #[cfg(test)]
     pub fn positions(&self) -> Vec<u64> {
-        let all = |frames: &Mutex<Frames>| Vec::from_iter(lock(frames).by_position.iter().map(|(at, _)| *at));
+        let all =
+            |frames: &Mutex<Frames>| Vec::from_iter(frames.lock().by_position.iter().map(|(at, _)| *at));
         self.0.as_ref().map(all).unwrap_or_default()
     }
 
     /// The size of the cached blocks.
     pub fn bytes(&self) -> u64 {
-        self.0.as_ref().map_or(0, |frames| (lock(frames).by_position.len() * BLOCK) as u64)
+        self.0.as_ref().map_or(0, |frames| (frames.lock().by_position.len() * BLOCK) as u64)
     }
 }
 
@@ -215,7 +211,7 @@ mod tests {
                     1 => cache.insert(position, &block(position)),
                     _ => _ = read(&cache, position),
                 }
-                let frames = lock(cache.0.as_ref().unwrap());
+                let frames = cache.0.as_ref().unwrap().lock();
                 let mut all = frames.free.clone();
                 all.extend(frames.by_position.iter().map(|(_, frame)| *frame));
                 all.sort_unstable();
@@ -237,7 +233,7 @@ mod tests {
     fn damaged_copy_is_a_miss() {
         let cache = ReadCache::new(BLOCKS * BLOCK as u64);
         assert!(!read(&cache, 7));
-        lock(cache.0.as_ref().unwrap()).memory[100] ^= 1;
+        cache.0.as_ref().unwrap().lock().memory[100] ^= 1;
         assert!(!read(&cache, 7));
         assert!(read(&cache, 7));
     }

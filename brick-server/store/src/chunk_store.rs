@@ -321,6 +321,18 @@ pub trait ChunkStore: Send + Sync + 'static {
     /// [`StoreError::Corrupt`], [`StoreError::NoSpace`], [`StoreError::Failed`].
     fn truncate(&self, key: ChunkKey, len: u32) -> Result<Option<Truncated>, StoreError>;
 
+    /// [`ChunkStore::truncate`] within a corrupt block. `kept` has the bytes of that block before `len`, and can lack zeros at
+    /// its end. Without them, the block stays corrupt.
+    ///
+    /// # Errors
+    /// [`StoreError::NoSpace`], [`StoreError::Failed`].
+    fn truncate_corrupt(
+        &self,
+        key: ChunkKey,
+        len: u32,
+        kept: Option<&[u8]>,
+    ) -> Result<Option<Truncated>, StoreError>;
+
     /// Repairs a corrupt block if `data`, padded with zeros, matches the block's checksum. Returns whether it did.
     ///
     /// # Errors

@@ -59,7 +59,6 @@ mod engine;
 mod error;
 pub mod index;
 mod journal;
-mod mutex;
 mod owners;
 pub mod salvage;
 pub mod state;

@@ -13,8 +13,9 @@ use wire::id::{BrickId, ChainId, ChunkVersion, ClusterId, Ino};
 const CLUSTER: ClusterId = ClusterId([1; 16]);
 const MIB: u32 = 1 << 20;
 
+/// Only those of this thread, because the index can compact itself in the background at any time.
 fn bytes_read() -> u64 {
-    let io = std::fs::read_to_string("/proc/self/io").unwrap();
+    let io = std::fs::read_to_string("/proc/thread-self/io").unwrap();
     io.lines().find_map(|line| line.strip_prefix("rchar: ")).unwrap().parse().unwrap()
 }
 

@@ -372,88 +372,6 @@ fn check_honest(dir: &Path, files: &BTreeMap<PathBuf, Vec<u8>>, what: &str) -> (
     (right, report)
 }
 
-/// The journal gets flipped bytes, lost sectors and lost files. Salvage lists all stale data and uses the records after
-/// the damage.
-#[test]
-fn damaged_journal_never_hides_stale_data() {
-    for (seed, laps) in [(1, 0), (2, 1), (3, 3)] {
-        let root = tempfile::tempdir().unwrap();
-        let (dir, files) = killed(root.path(), seed, laps);
-        let (right, whole) = check_honest(&dir, &files, "undamaged");
-        assert_eq!((right, whole.notes.len()), (files.len(), 0), "{whole:?}");
-        let records = records(&dir);
-        let last = records.last().unwrap().clone();
-        let mut rng = Rng(seed);
-        let (mut behind, mut told) = (0, 0);
-        for round in 0..60 {
-            // Mostly the newest ones, which the index does not have yet.
-            let near = if round % 3 == 0 { records.len() as u64 } else { 45.min(records.len() as u64) };
-            let (path, at, seq) = &records[records.len() - 1 - rng.below(near) as usize];
-            let (at, len) = match round % 6 {
-                0 => (*at + rng.below(40), 1),
-                1 => (*at + 40 + rng.below(400), 1),
-                2 => (*at + 512 * rng.below(8) + rng.below(512), 1),
-                3 => (512 * rng.below(2) * 8, 16),
-                4 if *seq < last.2 => (*at, 512),
-                4 => (*at + 512, 512),
-                _ => (*at / 4096 * 4096 + 4096, 4096),
-            };
-            // A last record that leaves no trace is undetectable.
-            if *path == last.0 && at <= last.1 && at + len as u64 >= last.1 + 512 {
-                continue;
-            }
-            let file = std::fs::OpenOptions::new().read(true).write(true).open(path).unwrap();
-            let mut old = vec![0; len];
-            file.read_exact_at(&mut old, at).unwrap();
-            let new: Vec<u8> =
-                if len > 16 { vec![0; len] } else { old.iter().map(|byte| byte ^ 0x10).collect() };
-            file.write_all_at(&new, at).unwrap();
-            let what = format!("seed {seed}, round {round}: {len} bytes at {at} of {path:?}, record {seq}");
-            let (right, report) = check_honest(&dir, &files, &what);
-            told += usize::from(!report.notes.is_empty());
-            behind += if report.notes.is_empty() { 0 } else { right };
-            file.write_all_at(&old, at).unwrap();
-        }
-        // Both beginnings at once, and both files.
-        for len in [8192, 0] {
-            let saved = ["journal.0", "journal.1"].map(|name| std::fs::read(dir.join(name)).unwrap());
-            for (name, bytes) in ["journal.0", "journal.1"].iter().zip(&saved) {
-                let bytes =
-                    if len == 0 { Vec::new() } else { [vec![1; len], bytes[len..].to_vec()].concat() };
-                std::fs::write(dir.join(name), bytes).unwrap();
-            }
-            let (_, report) = check_honest(&dir, &files, "both files");
-            if len == 0 {
-                assert!(report.by_index && report.notes[0].contains("journal"), "{report:?}");
-                assert!(laps == 0 || report.files > 0, "what the index knows is there: {report:?}");
-            }
-            for (name, bytes) in ["journal.0", "journal.1"].iter().zip(&saved) {
-                std::fs::write(dir.join(name), bytes).unwrap();
-            }
-        }
-        // The index as well.
-        std::fs::remove_dir_all(dir.join("index")).unwrap();
-        std::fs::create_dir(dir.join("index")).unwrap();
-        assert!(told > 10 && behind > 0, "seed {seed}: {told} {behind}");
-        // Only the index knew of truncations and removals before the last checkpoint.
-        let rounds = if laps == 0 { 10 } else { 0 };
-        for _ in 0..rounds {
-            let (path, at, seq) = &records[records.len() - 1 - rng.below(20) as usize];
-            let file = std::fs::OpenOptions::new().read(true).write(true).open(path).unwrap();
-            let mut old = [0];
-            let at = at + rng.below(600);
-            file.read_exact_at(&mut old, at).unwrap();
-            file.write_all_at(&[old[0] ^ 4], at).unwrap();
-            check_honest(
-                &dir,
-                &files,
-                &format!("no index, seed {seed}: byte {at} of {path:?}, record {seq}"),
-            );
-            file.write_all_at(&old, at).unwrap();
-        }
-    }
-}
-
 /// Creates `count` open bricks.
 fn bricks(root: &Path, count: u32) -> Vec<(PathBuf, LockedDir, FileStore)> {
     let one = |n: u32| {
@@ -885,7 +803,7 @@ fn converted_layer_lies_below_later_writes() {
             allocated_bytes: 0,
         };
         let segment =
-            postcard::to_stdvec(&Segment { previous: 0, stored_at_s: 0, replacements: vec![copy] }).unwrap();
+            postcard::to_vec(&Segment { previous: 0, stored_at_s: 0, replacements: vec![copy] }).unwrap();
         conversion_log::write(dir.path(), data, &[&[1], &segment[..]].concat()).unwrap();
     }
     content[8192..12_288].fill(5);
@@ -896,5 +814,92 @@ fn converted_layer_lies_below_later_writes() {
         }
         let expected = [("file", content.clone()), ("ino-7", vec![7; 20_000])];
         assert!(tree(out.path()) == expected.map(|(path, bytes)| (PathBuf::from(path), bytes)).into());
+    }
+}
+
+mod slow {
+    use super::*;
+
+    /// The journal gets flipped bytes, lost sectors and lost files. Salvage lists all stale data and uses the records after
+    /// the damage.
+    #[test]
+    fn damaged_journal_never_hides_stale_data() {
+        for (seed, laps) in [(1, 0), (2, 1), (3, 3)] {
+            let root = tempfile::tempdir().unwrap();
+            let (dir, files) = killed(root.path(), seed, laps);
+            let (right, whole) = check_honest(&dir, &files, "undamaged");
+            assert_eq!((right, whole.notes.len()), (files.len(), 0), "{whole:?}");
+            let records = records(&dir);
+            let last = records.last().unwrap().clone();
+            let mut rng = Rng(seed);
+            let (mut behind, mut told) = (0, 0);
+            for round in 0..60 {
+                // Mostly the newest ones, which the index does not have yet.
+                let near = if round % 3 == 0 { records.len() as u64 } else { 45.min(records.len() as u64) };
+                let (path, at, seq) = &records[records.len() - 1 - rng.below(near) as usize];
+                let (at, len) = match round % 6 {
+                    0 => (*at + rng.below(40), 1),
+                    1 => (*at + 40 + rng.below(400), 1),
+                    2 => (*at + 512 * rng.below(8) + rng.below(512), 1),
+                    3 => (512 * rng.below(2) * 8, 16),
+                    4 if *seq < last.2 => (*at, 512),
+                    4 => (*at + 512, 512),
+                    _ => (*at / 4096 * 4096 + 4096, 4096),
+                };
+                // A last record that leaves no trace is undetectable.
+                if *path == last.0 && at <= last.1 && at + len as u64 >= last.1 + 512 {
+                    continue;
+                }
+                let file = std::fs::OpenOptions::new().read(true).write(true).open(path).unwrap();
+                let mut old = vec![0; len];
+                file.read_exact_at(&mut old, at).unwrap();
+                let new: Vec<u8> =
+                    if len > 16 { vec![0; len] } else { old.iter().map(|byte| byte ^ 0x10).collect() };
+                file.write_all_at(&new, at).unwrap();
+                let what =
+                    format!("seed {seed}, round {round}: {len} bytes at {at} of {path:?}, record {seq}");
+                let (right, report) = check_honest(&dir, &files, &what);
+                told += usize::from(!report.notes.is_empty());
+                behind += if report.notes.is_empty() { 0 } else { right };
+                file.write_all_at(&old, at).unwrap();
+            }
+            // Both beginnings at once, and both files.
+            for len in [8192, 0] {
+                let saved = ["journal.0", "journal.1"].map(|name| std::fs::read(dir.join(name)).unwrap());
+                for (name, bytes) in ["journal.0", "journal.1"].iter().zip(&saved) {
+                    let bytes =
+                        if len == 0 { Vec::new() } else { [vec![1; len], bytes[len..].to_vec()].concat() };
+                    std::fs::write(dir.join(name), bytes).unwrap();
+                }
+                let (_, report) = check_honest(&dir, &files, "both files");
+                if len == 0 {
+                    assert!(report.by_index && report.notes[0].contains("journal"), "{report:?}");
+                    assert!(laps == 0 || report.files > 0, "what the index knows is there: {report:?}");
+                }
+                for (name, bytes) in ["journal.0", "journal.1"].iter().zip(&saved) {
+                    std::fs::write(dir.join(name), bytes).unwrap();
+                }
+            }
+            // The index as well.
+            std::fs::remove_dir_all(dir.join("index")).unwrap();
+            std::fs::create_dir(dir.join("index")).unwrap();
+            assert!(told > 10 && behind > 0, "seed {seed}: {told} {behind}");
+            // Only the index knew of truncations and removals before the last checkpoint.
+            let rounds = if laps == 0 { 10 } else { 0 };
+            for _ in 0..rounds {
+                let (path, at, seq) = &records[records.len() - 1 - rng.below(20) as usize];
+                let file = std::fs::OpenOptions::new().read(true).write(true).open(path).unwrap();
+                let mut old = [0];
+                let at = at + rng.below(600);
+                file.read_exact_at(&mut old, at).unwrap();
+                file.write_all_at(&[old[0] ^ 4], at).unwrap();
+                check_honest(
+                    &dir,
+                    &files,
+                    &format!("no index, seed {seed}: byte {at} of {path:?}, record {seq}"),
+                );
+                file.write_all_at(&old, at).unwrap();
+            }
+        }
     }
 }

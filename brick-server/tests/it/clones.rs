@@ -300,52 +300,6 @@ async fn run(cluster: &Cluster, bricks: &[u32], model: &mut BTreeMap<u64, Vec<u8
     }
 }
 
-/// Random operations before a crash of both bricks, while one is down, and after its resync. Deleting the last file frees
-/// the last block.
-#[test]
-fn clones_and_sources_keep_their_own_bytes() {
-    let op = prop_oneof![
-        3 => (0usize..100_000, 1usize..80_000).prop_map(|(offset, len)| Op::Write { offset, len }),
-        2 => (0usize..100_000, 1usize..80_000).prop_map(|(offset, len)| Op::Punch { offset, len }),
-        2 => (1u64..=4).prop_map(|from| Op::Clone { from, offset: 0, len: 4 << 20 }),
-        3 => (1u64..=4, 0usize..30, 1usize..30)
-            .prop_map(|(from, first, blocks)| Op::Clone { from, offset: first * 4096, len: blocks * 4096 }),
-        1 => (1usize..100_000).prop_map(|size| Op::Truncate { size }),
-        1 => Just(Op::Truncate { size: 0 }),
-    ];
-    let case = prop::collection::vec((1u64..=4, op, 1u8..), 60);
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    let mut runner = TestRunner::new_with_rng(
-        Config { cases: 6, max_shrink_iters: 0, failure_persistence: None, ..Config::default() },
-        TestRng::deterministic_rng(RngAlgorithm::ChaCha),
-    );
-    let done = runner.run(&case, |ops| {
-        runtime.block_on(async {
-            let mut cluster = with_a_clone().await;
-            let mut model =
-                BTreeMap::from([(1, content()), (2, content()), (3, Vec::new()), (4, Vec::new())]);
-            run(&cluster, &[0, 1], &mut model, &ops[..15]).await;
-            cluster.commit_all().await;
-            cluster.restart(&[0, 1]).await;
-            run(&cluster, &[0, 1], &mut model, &ops[15..30]).await;
-            cluster.crash(1).await;
-            cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Offline)]);
-            run(&cluster, &[0], &mut model, &ops[30..45]).await;
-            cluster.up(1).await;
-            cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Syncing)]);
-            cluster.until_readable(&[0, 1]).await;
-            run(&cluster, &[0, 1], &mut model, &ops[45..]).await;
-            run(&cluster, &[0, 1], &mut model, &[1, 2, 3, 4].map(|ino| (ino, Op::Truncate { size: 0 }, 0)))
-                .await;
-            for brick in [0, 1] {
-                assert_eq!(stop_and_measure(&mut cluster, brick).await, 0);
-            }
-        });
-        Ok(())
-    });
-    done.unwrap();
-}
-
 /// A file was truncated, took the layout of a clone's source, and has the chunk again on another chain. The first chain
 /// still has a removal to announce and a copy to reconcile.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -372,5 +326,61 @@ async fn a_chain_leaves_the_chunks_of_another_alone() {
         let late = BrickRequest::Drop { chain, key: moved, version: ChunkVersion(1000) };
         cluster.raw(&brick, holder, map, late, Bytes::new()).await.unwrap();
         assert_eq!((cluster.holds(0).await, cluster.holds(1).await), before, "on brick {holder}");
+    }
+}
+
+mod slow {
+    use super::*;
+
+    /// Random operations before a crash of both bricks, while one is down, and after its resync. Deleting the last file frees
+    /// the last block.
+    #[test]
+    fn clones_and_sources_keep_their_own_bytes() {
+        let op = prop_oneof![
+            3 => (0usize..100_000, 1usize..80_000).prop_map(|(offset, len)| Op::Write { offset, len }),
+            2 => (0usize..100_000, 1usize..80_000).prop_map(|(offset, len)| Op::Punch { offset, len }),
+            2 => (1u64..=4).prop_map(|from| Op::Clone { from, offset: 0, len: 4 << 20 }),
+            3 => (1u64..=4, 0usize..30, 1usize..30)
+                .prop_map(|(from, first, blocks)| Op::Clone { from, offset: first * 4096, len: blocks * 4096 }),
+            1 => (1usize..100_000).prop_map(|size| Op::Truncate { size }),
+            1 => Just(Op::Truncate { size: 0 }),
+        ];
+        let case = prop::collection::vec((1u64..=4, op, 1u8..), 60);
+        let runtime =
+            tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+        let mut runner = TestRunner::new_with_rng(
+            Config { cases: 6, max_shrink_iters: 0, failure_persistence: None, ..Config::default() },
+            TestRng::deterministic_rng(RngAlgorithm::ChaCha),
+        );
+        let done = runner.run(&case, |ops| {
+            runtime.block_on(async {
+                let mut cluster = with_a_clone().await;
+                let mut model =
+                    BTreeMap::from([(1, content()), (2, content()), (3, Vec::new()), (4, Vec::new())]);
+                run(&cluster, &[0, 1], &mut model, &ops[..15]).await;
+                cluster.commit_all().await;
+                cluster.restart(&[0, 1]).await;
+                run(&cluster, &[0, 1], &mut model, &ops[15..30]).await;
+                cluster.crash(1).await;
+                cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Offline)]);
+                run(&cluster, &[0], &mut model, &ops[30..45]).await;
+                cluster.up(1).await;
+                cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Syncing)]);
+                cluster.until_readable(&[0, 1]).await;
+                run(&cluster, &[0, 1], &mut model, &ops[45..]).await;
+                run(
+                    &cluster,
+                    &[0, 1],
+                    &mut model,
+                    &[1, 2, 3, 4].map(|ino| (ino, Op::Truncate { size: 0 }, 0)),
+                )
+                .await;
+                for brick in [0, 1] {
+                    assert_eq!(stop_and_measure(&mut cluster, brick).await, 0);
+                }
+            });
+            Ok(())
+        });
+        done.unwrap();
     }
 }

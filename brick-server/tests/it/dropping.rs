@@ -23,28 +23,6 @@ impl FaultSchedule for Far {
     }
 }
 
-/// A second after a chunk was cut, and then removed, each member tells the other one that it is gone. They waited for each other's gate, and so did
-/// everybody else, for 15 s.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_that_tell_each_other_of_a_trim_hold_up_nobody() {
-    let cluster = Cluster::pair_at(MemoryHub::with_weather(Arc::new(Far))).await;
-    for ino in 1..4 {
-        cluster.write(key(ino, 0), 0, &[1; 300]).await;
-        for size in [100, 0] {
-            tokio::join!(cluster.trim(0, ino, size), cluster.trim(1, ino, size));
-        }
-        let begun = Instant::now();
-        while begun.elapsed() < Duration::from_secs(2) {
-            let read = timeout(Duration::from_secs(8), cluster.read(0, key(ino, 0), 0, 300)).await;
-            assert!(read.expect("a reader is held up").is_empty());
-            sleep(Duration::from_millis(20)).await;
-        }
-        cluster.write(key(ino, 0), 0, &[2; 50]).await;
-    }
-    cluster.until_equal(0, 1).await;
-    assert_eq!(cluster.holds(1).await.len(), 3);
-}
-
 /// Version of a write that has failed halfway: the member has it, and the head has not.
 const HALFWAY: ChunkVersion = ChunkVersion(100_000);
 
@@ -130,5 +108,31 @@ async fn a_new_head_copies_nothing_back_that_was_freed() {
             assert_eq!(cluster.holds(brick).await.len(), 1);
             assert_eq!(cluster.read(brick, key(3, 0), 0, 100).await[..], [2; 50]);
         }
+    }
+}
+
+mod slow {
+    use super::*;
+
+    /// A second after a chunk was cut, and then removed, each member tells the other one that it is gone. They waited for each other's gate, and so did
+    /// everybody else, for 15 s.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn members_that_tell_each_other_of_a_trim_hold_up_nobody() {
+        let cluster = Cluster::pair_at(MemoryHub::with_weather(Arc::new(Far))).await;
+        for ino in 1..4 {
+            cluster.write(key(ino, 0), 0, &[1; 300]).await;
+            for size in [100, 0] {
+                tokio::join!(cluster.trim(0, ino, size), cluster.trim(1, ino, size));
+            }
+            let begun = Instant::now();
+            while begun.elapsed() < Duration::from_secs(2) {
+                let read = timeout(Duration::from_secs(8), cluster.read(0, key(ino, 0), 0, 300)).await;
+                assert!(read.expect("a reader is held up").is_empty());
+                sleep(Duration::from_millis(20)).await;
+            }
+            cluster.write(key(ino, 0), 0, &[2; 50]).await;
+        }
+        cluster.until_equal(0, 1).await;
+        assert_eq!(cluster.holds(1).await.len(), 3);
     }
 }

@@ -6,7 +6,6 @@ use wire::id::{BrickId, ChainEpoch, ChunkVersion};
 use wire::map::ReplicaState::{Offline, Serving, Syncing};
 use wire::net::Role;
 use wire::status::{FsError, Status};
-use wire::version::DISK_SHARES;
 
 use crate::support::{CHAIN, CLUSTER, Cluster, FakeNamespace, flip, key, status, until};
 
@@ -308,7 +307,6 @@ async fn a_head_with_a_bad_block_keeps_up_with_its_members() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bricks_on_one_disk_report_the_same_filesystem() {
     let cluster = Cluster::pair().await;
-    cluster.namespace.change(|map| map.raise_version(DISK_SHARES));
     let share_of = |brick| cluster.namespace.report(brick).map(|report| report.share.0).unwrap_or_default();
     let is_reported = |brick| share_of(brick).filesystem != 0 && share_of(brick).bricks >= 2;
     until("both bricks report their shares", || async { is_reported(0) && is_reported(1) }).await;

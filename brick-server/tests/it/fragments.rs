@@ -31,7 +31,6 @@ impl Bed {
     async fn new() -> Bed {
         let (cluster, pool, group) = (Cluster::start(4).await, PoolId(1), GroupId(1_000_000));
         cluster.namespace.change(|map| {
-            map.raise_version(wire::version::POOLS);
             let record =
                 PoolRecord::new(pool, "coded".into(), None, Redundancy::Coded { code: CODE, per_host: 1 });
             map.pools.records.insert(pool, PoolRecord { next_chain: chain(3), ..record });

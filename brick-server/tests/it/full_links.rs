@@ -71,32 +71,6 @@ async fn behind_a_link(cluster: &Cluster, delay: Duration, loses_pings: bool) ->
     (link, serving)
 }
 
-/// Were it given up it would come again, and take as long.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_change_that_is_long_on_its_way_is_waited_for() {
-    let cluster = &Cluster::pair().await;
-    let _link = behind_a_link(cluster, Duration::from_millis(10_500), false).await;
-    cluster.try_change(key(SLOW, 0), cluster.writer(), WriteOp::Write { offset: 0 }, b"some").await.unwrap();
-    assert_eq!(cluster.namespace.complaints(), 0);
-}
-
-/// A change can do without one that is only being brought up to date, which gets it later.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_does_not_serve_yet_is_not_waited_for_as_long() {
-    let cluster = &Cluster::pair().await;
-    let (link, _serving) = behind_a_link(cluster, Duration::from_secs(3600), false).await;
-    link.only_changes.store(true, Ordering::SeqCst);
-    cluster.namespace.set_chain(CHAIN, &[(0, Serves), (1, Syncing)]);
-    let begun = Instant::now();
-    cluster.write(key(SLOW, 0), 0, b"some").await;
-    let took = begun.elapsed();
-    // One that serves has 45 s.
-    assert!((10..40).contains(&took.as_secs()), "{took:?}");
-    link.only_changes.store(false, Ordering::SeqCst);
-    cluster.until_readable(&[1]).await;
-    assert_eq!(&cluster.read(1, key(SLOW, 0), 0, 4).await[..], b"some");
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_answers_changes_is_within_reach() {
     let cluster = &Cluster::pair().await;
@@ -113,4 +87,37 @@ async fn who_answers_changes_is_within_reach() {
         _ = async { tokio::join!(writes(SLOW), writes(SLOW + 1)) } => {}
     }
     assert_eq!(cluster.namespace.complaints(), 0);
+}
+
+mod slow {
+    use super::*;
+
+    /// Were it given up it would come again, and take as long.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_change_that_is_long_on_its_way_is_waited_for() {
+        let cluster = &Cluster::pair().await;
+        let _link = behind_a_link(cluster, Duration::from_millis(10_500), false).await;
+        cluster
+            .try_change(key(SLOW, 0), cluster.writer(), WriteOp::Write { offset: 0 }, b"some")
+            .await
+            .unwrap();
+        assert_eq!(cluster.namespace.complaints(), 0);
+    }
+
+    /// A change can do without one that is only being brought up to date, which gets it later.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn who_does_not_serve_yet_is_not_waited_for_as_long() {
+        let cluster = &Cluster::pair().await;
+        let (link, _serving) = behind_a_link(cluster, Duration::from_secs(3600), false).await;
+        link.only_changes.store(true, Ordering::SeqCst);
+        cluster.namespace.set_chain(CHAIN, &[(0, Serves), (1, Syncing)]);
+        let begun = Instant::now();
+        cluster.write(key(SLOW, 0), 0, b"some").await;
+        let took = begun.elapsed();
+        // One that serves has 45 s.
+        assert!((10..40).contains(&took.as_secs()), "{took:?}");
+        link.only_changes.store(false, Ordering::SeqCst);
+        cluster.until_readable(&[1]).await;
+        assert_eq!(&cluster.read(1, key(SLOW, 0), 0, 4).await[..], b"some");
+    }
 }

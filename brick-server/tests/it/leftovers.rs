@@ -194,7 +194,6 @@ async fn chunks_of_lost_and_removed_chains_are_freed() {
     let (pool, chains) = (PoolId(1), [1_000_001, 1_000_002, 1_000_003].map(ChainId));
     cluster.namespace.change(|map| {
         let record = wire::map::PoolRecord::new(pool, "p".into(), None, wire::map::Redundancy::Copies(1));
-        map.raise_version(4);
         map.pools.last = pool;
         map.pools.records.insert(pool, wire::map::PoolRecord { next_chain: ChainId(1_000_004), ..record });
     });

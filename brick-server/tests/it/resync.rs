@@ -440,19 +440,6 @@ async fn members_that_are_apart_with_their_trims_are_soon_sure() {
     }
 }
 
-/// The head has more than a page, and within its first one the member has more than it tells of at once.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_with_many_chunks_that_the_other_lacks_become_equal() {
-    let cluster = Cluster::pair().await;
-    for (alone, inos) in [(1, 1..8300), (0, 8200..12_400)] {
-        cluster.namespace.set_chain(CHAIN, &[(alone, Serving), (1 - alone, Offline)]);
-        for ino in inos {
-            cluster.write(key(ino, 0), 0, &[1 + alone as u8]).await;
-        }
-    }
-    sync_the_member(&cluster).await;
-}
-
 /// The head's heartbeats say how many bytes there are to bring a member up to date, and ever more of them
 /// as done; nothing when it is over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -584,4 +571,21 @@ async fn a_change_the_head_does_not_know_is_never_seen() {
         }
     }
     cluster.until_equal(0, 1).await;
+}
+
+mod slow {
+    use super::*;
+
+    /// The head has more than a page, and within its first one the member has more than it tells of at once.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn members_with_many_chunks_that_the_other_lacks_become_equal() {
+        let cluster = Cluster::pair().await;
+        for (alone, inos) in [(1, 1..8300), (0, 8200..12_400)] {
+            cluster.namespace.set_chain(CHAIN, &[(alone, Serving), (1 - alone, Offline)]);
+            for ino in inos {
+                cluster.write(key(ino, 0), 0, &[1 + alone as u8]).await;
+            }
+        }
+        sync_the_member(&cluster).await;
+    }
 }

@@ -154,7 +154,6 @@ async fn scrub_waits_while_background_work_is_paused() {
     let cluster = Cluster::pair().await;
     let set_rate = |rate| {
         cluster.namespace.change(|map| {
-            map.raise_version(wire::version::ORDERS);
             *map.background = rate;
         });
     };

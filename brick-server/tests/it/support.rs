@@ -96,7 +96,7 @@ impl FakeNamespace {
 
     fn answer(&self, request: ClusterRequest) -> Result<ClusterReply, Status> {
         if self.silent.load(Ordering::Relaxed) {
-            if matches!(request, ClusterRequest::Paths(_)) {
+            if matches!(request, ClusterRequest::LayeredFiles(_) | ClusterRequest::Paths(_)) {
                 self.directory.lock().unwrap().1 += 1;
             }
             return Err(Status::Busy);
@@ -141,6 +141,9 @@ impl FakeNamespace {
                     });
                 }
                 Ok(ClusterReply::Map(self.map()))
+            }
+            ClusterRequest::LayeredFiles(numbers) => {
+                Ok(ClusterReply::LayeredFiles(wire::version::Added(vec![None; numbers.0.len()])))
             }
             // Two at a time, and odd ones have no name.
             ClusterRequest::Paths(inodes) => {

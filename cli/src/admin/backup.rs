@@ -3,6 +3,8 @@
 mod clock;
 mod journal;
 mod vms;
+mod watch;
+mod whole;
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -49,6 +51,9 @@ pub struct BackupOptions {
     /// Read the live files, even if DIR is in a volume
     #[arg(long)]
     pub no_snapshot: bool,
+    /// Report the backup as late once its last complete run is older than this, such as 36h; 0s ends that
+    #[arg(long, value_name = "DURATION", value_parser = units::parse_seconds)]
+    pub alert_after: Option<Duration>,
     #[command(flatten)]
     pub cluster: ClusterOptions,
 }
@@ -59,7 +64,7 @@ pub struct RestoreOptions {
     /// The backup
     #[arg(value_name = "DEST")]
     pub backup: PathBuf,
-    /// Where to restore: a new path or an empty directory
+    /// Where to restore: a new path or an empty directory; for the backup of a whole mount, also the mount of a new cluster
     #[arg(value_name = "TARGET", required_unless_present = "list")]
     pub target: Option<PathBuf>,
     /// Restore the last version up to this day (UTC) or time, such as 2026-12-18 or 2026-12-18T02:00:00Z
@@ -90,6 +95,7 @@ fn parse_date(text: &str) -> Result<Timestamp, String> {
 /// # Errors
 /// The source or the destination is rejected, the local clock is wrong, or the namespace does not answer.
 pub fn run_backup(options: &BackupOptions) -> Result<ExitCode> {
+    let watch = watch::Watch::begin(options)?;
     let journal = ClusterJournal::connect(&options.cluster, &options.dir)?;
     let request = backup::BackupOptions {
         source: options.dir.clone(),
@@ -111,6 +117,7 @@ pub fn run_backup(options: &BackupOptions) -> Result<ExitCode> {
         None => backup::backup(&request, journal, &mut messages)?,
     };
     warn_if_in_future(report.version);
+    watch.filter(|_| report.failed == 0).map(watch::Watch::end).transpose()?;
     if options.cluster.json {
         let object = json!({
             "version": report.version,
@@ -214,7 +221,10 @@ pub fn run_restore(options: &RestoreOptions) -> Result<ExitCode> {
     }
     let top = Path::new("");
     let mut messages = Messages { top, real_top: top, snapshot_vms: false, settings: &options.settings };
-    let report = backup::restore(&request, &mut messages)?;
+    let report = match whole::applies(&request) {
+        true => whole::restore(&request, &mut messages, options.json)?,
+        false => backup::restore(&request, &mut messages)?,
+    };
     for path in &report.first_unchecked {
         messages.say(path, "it has no checksum, so it is restored unchecked");
     }
@@ -287,7 +297,7 @@ impl backup::Monitor for Messages<'_> {
         self.say(path, "its copy was damaged, and is made again; check the disk of the backup");
     }
 
-    fn set_class(&mut self, directory: &backup::Node, class: &str) -> Result<()> {
+    fn set_class(&mut self, directory: &trees::Node, class: &str) -> Result<()> {
         self.settings.set_class(directory, class)
     }
 

@@ -13,11 +13,11 @@ mod wait;
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, bail};
 use clap::{Args, Subcommand};
+use health::bricks::named;
 use serde_json::json;
-use wire::id::{BrickId, ChainId};
-use wire::map::ClusterMap;
+use wire::id::BrickId;
 use wire::meta::{BrickRejection, ClusterReply, ClusterRequest, Order, PoolChange};
 
 use crate::admin::pools::{self, DiskClass};
@@ -141,14 +141,8 @@ async fn take_back(options: &TakeBackOptions) -> Result<ExitCode> {
     print_result(&options.cluster, json!({ "taken_back": true }), &text)
 }
 
-fn require_orders(map: &ClusterMap) -> Result<()> {
-    ensure!(map.version() >= wire::version::ORDERS, "this command needs `brickyard upgrade finalize`");
-    Ok(())
-}
-
 /// Sends an order. Returns why it was rejected, if it was.
-pub(super) async fn order(admin: &Admin, order: Order) -> Result<Option<BrickRejection>> {
-    require_orders(&admin.map().await?)?;
+pub(crate) async fn order(admin: &Admin, order: Order) -> Result<Option<BrickRejection>> {
     match admin.cluster(ClusterRequest::Order(wire::version::Added(order))).await? {
         ClusterReply::Done => Ok(None),
         ClusterReply::Rejected(why) => Ok(Some(why)),
@@ -156,7 +150,7 @@ pub(super) async fn order(admin: &Admin, order: Order) -> Result<Option<BrickRej
     }
 }
 
-pub(super) fn print_result(
+pub(crate) fn print_result(
     cluster: &ClusterOptions,
     value: serde_json::Value,
     text: &str,
@@ -178,17 +172,6 @@ async fn send(admin: &Admin, brick: BrickId, request: ClusterRequest) -> Result<
     }
 }
 
-/// Lists the first few chains by number.
-pub fn named(chains: &[ChainId]) -> String {
-    const SHOWN: usize = 8;
-    let mut text = chains.iter().take(SHOWN).map(ToString::to_string).collect::<Vec<_>>().join(", ");
-    if chains.len() > SHOWN {
-        text.push_str(&format!(" and {} more", chains.len() - SHOWN));
-    }
-    let noun = if chains.len() == 1 { "chain" } else { "chains" };
-    format!("{noun} {text}")
-}
-
 /// The message for a rejected request, with advice.
 pub(crate) fn rejection(brick: BrickId, why: &BrickRejection) -> String {
     match why {
@@ -206,8 +189,7 @@ pub(crate) fn rejection(brick: BrickId, why: &BrickRejection) -> String {
         }
         BrickRejection::OnlyCopy(chains) => format!(
             "no other brick has all data of {}: removing brick {brick} would lose it; bring it back, or the brick \
-             whose replica is `last-serving`. Until `brickyard upgrade finalize`, only a new disk with --replace gives \
-             up a chain that has several replicas",
+             whose replica is `last-serving`",
             named(chains)
         ),
         BrickRejection::TooFewBricks { remaining: left, replicas } => {
@@ -231,6 +213,9 @@ pub(crate) fn rejection(brick: BrickId, why: &BrickRejection) -> String {
 
 #[cfg(test)]
 mod tests {
+    use wire::id::ChainId;
+    use wire::map::ClusterMap;
+
     use super::*;
 
     #[test]

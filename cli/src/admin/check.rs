@@ -45,12 +45,13 @@ use serde_json::json;
 use wire::id::BrickId;
 use wire::map::ClusterMap;
 use wire::meta::{ClusterRequest, Loss, LossReport};
-use wire::version::{Added, LOSS_DETECTION};
+use wire::version::Added;
 
-use crate::admin::status::{health, pools};
+use crate::admin::status::pools;
 use crate::connect::connection::{self, Admin, ClusterOptions};
 use crate::term::errors;
 use crate::term::show::counted;
+use crate::verdict;
 
 use chunks::{Files, Scope};
 use damage::{Cause, Damage};
@@ -128,11 +129,11 @@ pub fn run(options: &CheckOptions) -> Result<ExitCode> {
         let before = admin.status().await?;
         let findings = examine(&admin, &before.map, options).await?;
         // The files outside a path may have lost data too.
-        if before.map.version() >= LOSS_DETECTION && options.path.is_none() {
+        if options.path.is_none() {
             report_loss(&admin, *before.loss, &findings).await?;
         }
         let status = admin.status().await?;
-        let paths = paths::of_data(&admin, &status.map, &findings.files()).await?;
+        let paths = paths::of_data(&admin, &findings.files()).await?;
         Ok((findings, paths, status))
     });
     let (findings, paths, status) = match scanned {
@@ -142,14 +143,14 @@ pub fn run(options: &CheckOptions) -> Result<ExitCode> {
             return Ok(ExitCode::from(2));
         }
     };
-    let judgement = health::judge(&status);
+    let (judgement, _) = verdict::of_cluster(&status, &options.cluster, false)?;
     if options.cluster.json {
         let object = json!({
             "inodes": findings.inodes, "entries": findings.entries, "chunks": findings.chunks,
             "problems": findings.problem_lines(&paths), "repaired": findings.repaired_lines(&paths),
             "notes": findings.note_lines(&paths), "repairable": findings.can_repair(),
             "data_lost": findings.reports_loss(), "pools": pools::as_json(&status),
-            "unreadable": as_json(&findings.unreadable), "health": judgement.condition.name(),
+            "unreadable": as_json(&findings.unreadable), "health": judgement.of_filesystem().name(),
         });
         println!("{object:#}");
     } else {
@@ -165,8 +166,8 @@ pub fn run(options: &CheckOptions) -> Result<ExitCode> {
         for problem in findings.problem_lines(&paths) {
             println!("problem: {problem}");
         }
-        if judgement.condition != dashboard::storage::Condition::Healthy {
-            println!("status: {}", judgement.summary);
+        if judgement.condition() != health::Condition::Healthy {
+            println!("status: {}", crate::term::show::plain(&judgement.summary()));
         }
         println!(
             "{}: {}, {}{}",
@@ -305,7 +306,7 @@ async fn scan(admin: &Admin, scope: &Scope) -> Result<Findings> {
     for brick in map.bricks.values().filter(|brick| !brick.alive) {
         findings.notes.insert(format!("brick {} is down: its chunks were not checked", brick.id));
     }
-    let unavailable = health::unavailable(map, |chain| chain.head().is_some());
+    let unavailable = health::protection::unavailable(map, |chain| chain.head().is_some());
     for chain in &unavailable {
         let what = format!(
             "unavailable: no brick serves chain {chain}; `brickyard status` shows which one it waits for"

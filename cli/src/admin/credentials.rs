@@ -55,8 +55,8 @@ pub struct RevokeOptions {
 /// Options of `brickyard credential renew`.
 #[derive(Debug, Clone, Args)]
 pub struct RenewOptions {
-    /// The credential files
-    #[arg(value_name = "FILE", required = true)]
+    /// The credential files [default: those in /etc/brickyard, /var/lib/brickyard and /srv/brickyard]
+    #[arg(value_name = "FILE")]
     pub files: Vec<PathBuf>,
     /// Addresses of the namespace servers [default: those in the credential]
     #[arg(long, value_name = "ADDR:PORT,...")]
@@ -85,7 +85,8 @@ pub fn run(command: Command) -> Result<ExitCode> {
             Command::Revoke(options) => revoke(&options).await,
             Command::NewAdmin(options) => new_admin(&options).await,
             Command::Renew(options) => {
-                for file in &options.files {
+                let files = if options.files.is_empty() { of_this_host()? } else { options.files };
+                for file in &files {
                     let renewed = renew(file, options.join.as_deref()).await;
                     let expires = renewed.with_context(|| format!("cannot renew {}", file.display()))?;
                     println!("{} is valid until {}", file.display(), date(expires));
@@ -97,11 +98,28 @@ pub fn run(command: Command) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// The credential files of an installed host.
+fn of_this_host() -> Result<Vec<PathBuf>> {
+    let entries = |dir: &Path| files::disk::optional(files::disk::paths(dir)).map(Option::unwrap_or_default);
+    let mut dirs = Vec::from(["/etc/brickyard", "/var/lib/brickyard"].map(PathBuf::from));
+    for server in entries(Path::new("/srv/brickyard"))?.into_iter().filter(|dir| dir.is_dir()) {
+        dirs.extend([server.join("node"), server]);
+    }
+    let mut found = Vec::new();
+    for dir in dirs {
+        found.extend(
+            entries(&dir)?.into_iter().filter(|file| file.extension().is_some_and(|ending| ending == "cred")),
+        );
+    }
+    ensure!(!found.is_empty(), "this host has no credential in the usual places: give its file");
+    Ok(found)
+}
+
 async fn ask(admin: &Admin, request: CredentialRequest) -> Result<ClusterReply> {
     admin.cluster(ClusterRequest::Credentials(request)).await
 }
 
-async fn registered(admin: &Admin) -> Result<Vec<CredentialInfo>> {
+pub(crate) async fn registered(admin: &Admin) -> Result<Vec<CredentialInfo>> {
     let mut all: Vec<CredentialInfo> = Vec::new();
     loop {
         match ask(admin, CredentialRequest::List { after: all.last().map(|info| info.node) }).await? {

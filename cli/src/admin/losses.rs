@@ -2,24 +2,19 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use wire::id::{BrickId, ChainId, PoolId};
 use wire::map::ClusterMap;
-use wire::version::LOSS_DETECTION;
 
-use crate::admin::bricks::named;
-use crate::admin::status::pools::name_of;
 use crate::term::show::plain;
+use health::bricks::named;
+use health::protection::pool_name;
 
 /// The pools that `--lose-data` names. An empty list stands for all pools.
 ///
 /// # Errors
-/// A pool does not exist, or the cluster cannot limit the loss to pools yet.
+/// A pool does not exist.
 pub fn pools_named(map: &ClusterMap, names: &[String]) -> Result<Vec<PoolId>> {
-    ensure!(
-        names.is_empty() || map.version() >= LOSS_DETECTION,
-        "--lose-data takes pools only after `brickyard upgrade finalize`"
-    );
     let pool = |name: &String| {
         let pool = map.pool_named(name).map(|pool| pool.id);
         pool.with_context(|| {
@@ -39,14 +34,11 @@ fn by_pool(chains: &[ChainId]) -> BTreeMap<PoolId, Vec<ChainId>> {
 /// accepted the loss in the pools `accepted`.
 pub fn refusal(map: &ClusterMap, brick: BrickId, chains: &[ChainId], accepted: &[PoolId]) -> String {
     let mut pools = by_pool(chains);
-    let names: Vec<String> = pools.keys().map(|pool| name_of(map, *pool)).collect();
+    let names: Vec<String> = pools.keys().map(|pool| pool_name(map, *pool)).collect();
     pools.retain(|pool, _| !accepted.contains(pool));
     let parts =
-        pools.iter().map(|(pool, chains)| format!("{} in the pool {}", named(chains), name_of(map, *pool)));
-    let option = match map.version() {
-        LOSS_DETECTION.. => format!("--lose-data={}", names.join(",")),
-        _ => "--lose-data".to_owned(),
-    };
+        pools.iter().map(|(pool, chains)| format!("{} in the pool {}", named(chains), pool_name(map, *pool)));
+    let option = format!("--lose-data={}", names.join(","));
     format!(
         "no other brick has all data of {}: bring brick {brick} or another brick of those chains back, or give that \
          data up with {option}. `brickyard brick files {brick}` lists the files, and `brickyard salvage` extracts them \
@@ -64,7 +56,7 @@ pub fn consequences(map: &ClusterMap, chains: &[ChainId]) -> Vec<String> {
         };
         let (continued, lost): (Vec<ChainId>, Vec<ChainId>) =
             chains.iter().partition(|chain| has_outdated(chain));
-        let name = name_of(map, pool);
+        let name = pool_name(map, pool);
         if !lost.is_empty() {
             let is_coded = map.pool(pool).is_some_and(|pool| pool.redundancy.code().is_some());
             let what = if is_coded { "the fragments" } else { "all data" };
@@ -86,13 +78,11 @@ pub fn consequences(map: &ClusterMap, chains: &[ChainId]) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admin::status::pools::tests::{FRAGMENTS, SINGLE, map_without};
+    use health::testing::{FRAGMENTS, SINGLE, map_without};
 
     #[test]
     fn refusal_names_the_pools_that_are_not_accepted() {
-        let mut map = map_without(&[]);
-        assert!(pools_named(&map, &["archive".to_owned()]).is_err());
-        map.raise_version(LOSS_DETECTION);
+        let map = map_without(&[]);
         assert!(pools_named(&map, &["other".to_owned()]).is_err());
         let accepted = pools_named(&map, &["archive".to_owned()]).unwrap_or_default();
         let text = refusal(&map, BrickId(3), &[SINGLE, FRAGMENTS[0]], &accepted);

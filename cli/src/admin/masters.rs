@@ -4,8 +4,8 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Subcommand;
-use control::master::repair::{self, Recovery};
 use queue::masters::{self, Leader, Status};
+use scheduler::master::repair::{self, Recovery};
 
 use crate::connect::control_directory::ControlOptions;
 use crate::term::show::{Table, counted};
@@ -57,14 +57,22 @@ pub fn run(command: Command) -> Result<ExitCode> {
 
 fn show_status(status: &Status) {
     let mut table = Table::new(&["host", ">pid", "state", ">term", "since"]);
+    let state =
+        |role: &str, process| format!("{role}{}", if status.hung.contains(process) { ", hangs" } else { "" });
     if let Some(Leader { process, term, since_ms, .. }) = &status.active {
         let since = jiff::Timestamp::from_millisecond(*since_ms)
             .map(|since| format!("{since:.0}"))
             .unwrap_or_default();
-        table.row([process.host.clone(), process.pid.to_string(), "active".into(), term.to_string(), since]);
+        table.row([
+            process.host.clone(),
+            process.pid.to_string(),
+            state("active", process),
+            term.to_string(),
+            since,
+        ]);
     }
     for standby in &status.standbys {
-        table.row([standby.host.clone(), standby.pid.to_string(), "standby".into()]);
+        table.row([standby.host.clone(), standby.pid.to_string(), state("standby", standby)]);
     }
     if status.active.is_some() || !status.standbys.is_empty() {
         print!("{table}");

@@ -293,7 +293,7 @@ impl backup::Monitor for Messages<'_> {
         }
     }
 
-    fn set_class(&mut self, directory: &backup::Node, class: &str) -> Result<()> {
+    fn set_class(&mut self, directory: &trees::Node, class: &str) -> Result<()> {
         self.settings.set_class(directory, class)
     }
 

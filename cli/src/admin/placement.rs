@@ -6,19 +6,19 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
+use health::bricks::{numbers, state_name};
+use health::protection::pool_name;
 
 use serde_json::{Value, json};
 use wire::id::{BrickId, ChainId, Ino};
 use wire::map::ClusterMap;
 use wire::meta::volume::SNAPSHOTS_NAME;
 use wire::meta::{ClusterReply, ClusterRequest, FileVersion};
-use wire::version::{Added, LOSS_DETECTION};
+use wire::version::Added;
 
 use crate::admin::check::damage::Cause;
 use crate::admin::check::{self, unreadable};
 use crate::admin::classes::tree::inode;
-use crate::admin::status::pools::name_of;
-use crate::admin::status::{numbers, state_name};
 use crate::connect::connection::{Admin, ClusterOptions};
 use crate::term::show::{Table, counted, plain};
 use crate::user::volume::shown;
@@ -94,7 +94,6 @@ pub(super) async fn locate(options: &LocateOptions) -> Result<ExitCode> {
     let admin = Admin::of(&options.cluster)?;
     let path = &options.file;
     let map = admin.map().await?;
-    ensure!(map.version() >= LOSS_DETECTION, "this command needs `brickyard upgrade finalize`");
     let in_snapshot = || format!("{} is in a snapshot; give a live file", shown(path));
     let is_below_snapshots = path.iter().any(|name| name.as_encoded_bytes() == SNAPSHOTS_NAME);
     let ino = inode(&admin, path).await;
@@ -128,7 +127,7 @@ pub(super) async fn locate(options: &LocateOptions) -> Result<ExitCode> {
     } else {
         print!("{}", as_text(&map, &bricks));
         if !lost.is_empty() {
-            println!("lost: {}", super::bricks::named(&lost));
+            println!("lost: {}", health::bricks::named(&lost));
         }
     }
     Ok(ExitCode::SUCCESS)
@@ -145,7 +144,7 @@ fn host_of(map: &ClusterMap, brick: BrickId) -> String {
 }
 
 fn as_json(map: &ClusterMap, bricks: &BTreeMap<BrickId, Vec<Place>>) -> Value {
-    let place = |place: &Place| json!({ "chain": place.chain.0, "pool": name_of(map, place.chain.pool()), "state": place.state });
+    let place = |place: &Place| json!({ "chain": place.chain.0, "pool": pool_name(map, place.chain.pool()), "state": place.state });
     let brick = |(id, places): (&BrickId, &Vec<Place>)| json!({ "id": id.0, "host": host_of(map, *id), "replicas": Vec::from_iter(places.iter().map(place)) });
     bricks.iter().map(brick).collect()
 }
@@ -154,7 +153,7 @@ fn as_text(map: &ClusterMap, bricks: &BTreeMap<BrickId, Vec<Place>>) -> String {
     let mut table = Table::new(&["brick", "host", "pool", "chain", "state"]);
     for (brick, places) in bricks {
         for Place { chain, state } in places {
-            let pool = name_of(map, chain.pool());
+            let pool = pool_name(map, chain.pool());
             table.row([
                 brick.to_string(),
                 host_of(map, *brick),

@@ -69,9 +69,9 @@ pub struct CreateOptions {
 pub struct SetOptions {
     /// The pool
     name: String,
-    /// Keep this many copies, 1 to 3; the code of a pool cannot change
-    #[arg(long, value_name = "N")]
-    copies: Option<u8>,
+    /// Keep this many copies, 1 to 3; with `auto`, the pool `default` gets its second copy when a second disk exists
+    #[arg(long, value_name = "N", value_parser = copies)]
+    copies: Option<CopyCount>,
     /// For a code: the most pieces of a stripe on one host
     #[arg(long, value_name = "N")]
     per_host: Option<u8>,
@@ -80,6 +80,21 @@ pub struct SetOptions {
     disks: Option<DiskClass>,
     #[command(flatten)]
     cluster: ClusterOptions,
+}
+
+/// The value of `pool set --copies`.
+#[derive(Debug, Clone, Copy)]
+enum CopyCount {
+    Exactly(u8),
+    Auto,
+}
+
+fn copies(text: &str) -> Result<CopyCount, &'static str> {
+    if text == "auto" {
+        Ok(CopyCount::Auto)
+    } else {
+        text.parse().map(CopyCount::Exactly).map_err(|_| "give 1, 2, 3 or auto")
+    }
 }
 
 /// A disk class in lower case. `None` stands for the words `any` and `none`.
@@ -117,6 +132,13 @@ pub fn run(command: Command) -> Result<ExitCode> {
             }
             Command::Set(SetOptions { name, copies, per_host, disks, cluster }) => {
                 let disks = disks.map(|class| class.0);
+                let copies = match copies {
+                    Some(CopyCount::Exactly(copies)) => Some(copies),
+                    Some(CopyCount::Auto) => {
+                        await_second_disk(&Admin::of(&cluster)?, &name).await.map(|()| None)?
+                    }
+                    None => None,
+                };
                 let change = PoolChange::SetPool { name: name.clone(), copies, per_host, disks };
                 change_and_show(&cluster, &name, change, "; `brickyard status` shows the moves of its data")
                     .await
@@ -127,6 +149,16 @@ pub fn run(command: Command) -> Result<ExitCode> {
             }
         }
     })
+}
+
+async fn await_second_disk(admin: &Admin, name: &str) -> Result<()> {
+    let map = admin.map().await?;
+    anyhow::ensure!(
+        map.pool_named(name).is_some_and(|pool| pool.id == wire::id::PoolId::DEFAULT),
+        "only the pool default takes --copies auto"
+    );
+    anyhow::ensure!(map.version() >= wire::version::VERDICT, "run `brickyard upgrade finalize` first");
+    send(admin, ClusterRequest::Order(Added(wire::meta::Order::AwaitSecondDisk(Added(()))))).await.map(drop)
 }
 
 async fn create(
@@ -154,18 +186,18 @@ async fn change_and_show(
     let status = admin.status().await?;
     let Some(pool) = status.map.pool_named(name) else { bail!("the pool {name} has just been removed") };
     let disks = pool.disks.map_or("any disks".to_owned(), |class| format!("{class} disks"));
-    let text = format!("the pool {name} has {} on {disks}{advice}", shown::redundancy(pool.redundancy));
+    let text =
+        format!("the pool {name} has {} on {disks}{advice}", health::protection::in_words(pool.redundancy));
     print_result(
         cluster,
-        shown::pool_as_json(&status, &crate::admin::status::health::judge(&status), &pool),
+        shown::pool_as_json(&status, &health::protection::Protection::of(&status), &pool),
         &text,
     )
 }
 
-/// Sends a request that a cluster of 0.2.0 does not know.
+/// Sends a request. A filesystem error is shown as its bare reason.
 pub(super) async fn send(admin: &Admin, request: ClusterRequest) -> Result<ClusterReply> {
     admin.cluster(request).await.map_err(|error| match error.downcast_ref().and_then(CallError::status) {
-        Some(Status::Malformed) => PoolRejection::NotFinalized.into(),
         Some(Status::Fs(reason)) => anyhow::anyhow!("{reason}"),
         _ => error,
     })
@@ -187,7 +219,7 @@ pub(super) fn short_without(map: &ClusterMap, brick: BrickId) -> Vec<String> {
         Some(format!(
             "the pool {} has too few {lacking} left for {}: {effect} until you add {lacking}",
             pool.name,
-            shown::redundancy(pool.redundancy)
+            health::protection::in_words(pool.redundancy)
         ))
     };
     map.all_pools().filter(|pool| map.accepts(pool.id, brick)).filter_map(warning).collect()

@@ -1,6 +1,5 @@
 //! `brickyard salvage`: extracts files from a brick directory without a running cluster.
 
-use std::io::{IsTerminal, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -9,6 +8,7 @@ use clap::Args;
 use store::salvage::{Partial, Report, salvage};
 
 use crate::dirs;
+use crate::term::progress::ProgressLine;
 use crate::term::show::counted;
 
 /// Options of `brickyard salvage`.
@@ -35,19 +35,12 @@ const NAMED: usize = 1000;
 pub fn run(options: &SalvageOptions) -> Result<ExitCode> {
     dirs::ensure_directory(&options.dir)?;
     dirs::ensure_directory(&options.out).context("--out")?;
-    let mut last = std::time::Instant::now();
-    let shown = std::io::stderr().is_terminal();
+    let line = ProgressLine::new("salvaging");
     let report = salvage(&options.dir, &options.out, options.chunk_mib << 20, &mut |progress| {
-        if shown && last.elapsed().as_millis() > 200 {
-            last = std::time::Instant::now();
-            // A failed progress line is harmless.
-            let _ = write!(std::io::stderr(), "\r{} chunks, {} MiB ", progress.chunks, progress.bytes >> 20);
-        }
+        line.show_text(|| format!("{} chunks, {} MiB", progress.chunks, progress.bytes >> 20));
     })
     .with_context(|| format!("salvaging {}", options.dir.display()))?;
-    if shown {
-        eprintln!();
-    }
+    drop(line);
     print!("{}", text(&report));
     let is_incomplete = |partial: &Partial| is_wrong(partial) || partial.undecoded_bytes > 0;
     Ok(if report.notes.is_empty() && !report.partial.values().any(is_incomplete) {

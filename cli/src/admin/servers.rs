@@ -1,5 +1,6 @@
 //! `brickyard namespace list|remove|lead|journal|recover|adopt|free-lost`, and the dispatch of `backup|verify|restore`.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -7,12 +8,13 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use clap::{Args, Subcommand};
 use files::units;
+use health::bricks::numbers;
+use health::checks::LACKS_CONVERSIONS;
 use serde_json::json;
 use wire::id::BrickId;
 use wire::meta::{AdoptRejection, ClusterReply, ClusterRequest, JournalLimits, ServerInfo, ServerRejection};
 
 use crate::admin::namespace_backup;
-use crate::admin::status::{LACKS_CONVERSIONS, numbers};
 use crate::connect::connection::{self, Admin, ClusterOptions};
 use crate::connect::quorum::{self, QuorumStatus};
 use crate::dirs::namespace_dir;
@@ -193,16 +195,36 @@ async fn members(admin: &Admin) -> Result<QuorumStatus> {
     }
 }
 
+async fn lookup(admin: &Admin, wanted: &str) -> Result<Option<u64>> {
+    let is_wanted = |member: &&ServerInfo| {
+        format!("{:016x}", member.id) == wanted
+            || member.endpoint.address().is_some_and(|at| at.to_string() == wanted)
+    };
+    Ok(members(admin).await?.members().iter().find(is_wanted).map(|member| member.id))
+}
+
 async fn find(options: &ServerOptions) -> Result<(Admin, u64)> {
     let admin = Admin::of(&options.cluster)?;
-    let wanted = options.server.as_str();
-    for member in members(&admin).await?.members() {
-        let address = member.endpoint.address().map(|address| address.to_string());
-        if format!("{:016x}", member.id) == wanted || address.as_deref() == Some(wanted) {
-            return Ok((admin, member.id));
-        }
+    match lookup(&admin, &options.server).await? {
+        Some(id) => Ok((admin, id)),
+        None => bail!("there is no namespace server {}; see `brickyard namespace list`", options.server),
     }
-    bail!("there is no namespace server {wanted}; see `brickyard namespace list`")
+}
+
+/// Removes the server of this ID or address, unless it has been removed already.
+///
+/// # Errors
+/// The request is rejected, or the namespace does not answer.
+pub async fn remove_if_listed(admin: &Admin, server: &str) -> Result<()> {
+    match lookup(admin, server).await? {
+        Some(id) => done(admin.cluster(ClusterRequest::RemoveServer { id }).await?),
+        None => Ok(()),
+    }
+}
+
+/// The message for a new server that the leader cannot connect to.
+pub fn unreached(listen: SocketAddr) -> String {
+    format!("the leader cannot reach this server at {listen}: open that port in the firewall")
 }
 
 fn done(reply: ClusterReply) -> Result<()> {
@@ -250,7 +272,7 @@ pub fn rejection_message(rejection: &ServerRejection) -> String {
         ServerRejection::Lags { server: member, entries } => format!(
             "nothing is changed: {} is {} behind and cannot lead yet: try again when `brickyard namespace list` shows \
              that it has caught up; if it does not, check its disk, its load and its network",
-            quorum::named(member),
+            health::servers::named(member),
             counted(*entries, "change", "changes")
         ),
     }

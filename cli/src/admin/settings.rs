@@ -4,8 +4,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
-use backup::Node;
 use clap::Args;
+use trees::Node;
 use wire::meta::PoolChange;
 
 use super::classes::tree;

@@ -1,145 +1,81 @@
 //! `brickyard status`: pools, bricks, chains and mounts, as text or JSON.
 
-mod disks;
-pub mod health;
-mod note;
-pub(crate) mod observed;
+mod findings;
 pub mod pools;
 mod snapshots;
 
-use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Result;
-use dashboard::storage::Health;
+use clap::Args;
 use files::units;
+use health::Verdict;
+use health::bricks::{
+    chain_count, device_of, full_targets, is_unreported, report_of, state_name, state_of, sync_of,
+};
+use health::notes::{self, brick_note};
+use health::protection::{Health, Protection, pool_name};
 use serde_json::{Value, json};
-use wire::id::{BootId, BrickId, ChainId, MapEpoch};
-use wire::map::{BrickInfo, Chain, ReplicaState};
-use wire::meta::{BrickReport, ClusterStatus, RepairObstacle, Rollback};
+use wire::id::BrickId;
+use wire::map::{BrickInfo, Chain};
+use wire::meta::ClusterStatus;
 
 use crate::admin::sessions::{as_json as sessions_as_json, table};
 use crate::connect::connection::{self, Admin, ClusterOptions};
 use crate::connect::quorum;
 use crate::term::progress::Progress;
-use crate::term::show::{Table, counted};
-use note::brick_note;
+use crate::term::show::{Table, counted, plain};
+use crate::verdict;
+
+/// Options of `brickyard status`.
+#[derive(Debug, Clone, Args)]
+pub struct Options {
+    /// Judge only the filesystem, and do not read the scheduler's state from this host's mount
+    #[arg(long)]
+    no_mount: bool,
+    #[command(flatten)]
+    cluster: ClusterOptions,
+}
 
 /// Prints the status of a running cluster.
 ///
 /// # Errors
 /// The cluster is not running, or does not answer.
-pub fn run(cluster: &ClusterOptions) -> Result<ExitCode> {
+pub fn run(Options { no_mount, cluster }: &Options) -> Result<ExitCode> {
     let runtime = connection::runtime()?;
-    let status = runtime.block_on(async { Admin::of(cluster)?.status().await })?;
+    let status = runtime.block_on(async {
+        let admin = Admin::of(cluster)?;
+        let status = admin.status().await;
+        if let Err(error) = &status
+            && let Some(verdict) = verdict::of_outage(&admin, error, cluster).await?
+        {
+            print_outage(&verdict, cluster.json);
+        }
+        status
+    })?;
+    let (verdict, remarks) = verdict::of_cluster(&status, cluster, !no_mount)?;
     if cluster.json {
-        println!("{:#}", as_json(&status));
+        println!("{:#}", as_json(&status, &verdict, &remarks));
     } else {
-        print!("{}", as_text(&status));
+        print!("{}", as_text(&status, &verdict, &remarks));
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn report_of(status: &ClusterStatus, brick: wire::id::BrickId) -> BrickReport {
-    status.bricks.iter().find(|(id, _)| *id == brick).map(|(_, report)| report.clone()).unwrap_or_default()
-}
-
-/// Whether a new leader still waits for a brick's first report.
-fn is_unreported(status: &ClusterStatus, brick: BrickId) -> bool {
-    status.awaiting_heartbeat.contains(&brick) && status.bricks.iter().all(|(id, _)| *id != brick)
-}
-
-pub(crate) fn state_name(state: ReplicaState) -> &'static str {
-    match state {
-        ReplicaState::Serving => "serving",
-        ReplicaState::Syncing => "syncing",
-        ReplicaState::Waiting => "waiting",
-        ReplicaState::LastServing => "last-serving",
-        ReplicaState::Offline => "offline",
-        ReplicaState::Leaving => "leaving",
+fn print_outage(verdict: &Verdict, is_json: bool) {
+    if is_json {
+        let found = Vec::from_iter(verdict.findings().into_iter().map(findings::as_json));
+        println!("{:#}", json!({ "verdict": verdict.condition().name(), "findings": found }));
+    } else {
+        print!("{}\n{}", verdict.summary(), findings::as_text(verdict, &[]));
     }
-}
-
-fn brick_state(status: &ClusterStatus, brick: &BrickInfo) -> &'static str {
-    match (brick.alive, report_of(status, brick.id).failed.is_some()) {
-        (_, true) => "failed",
-        (true, false) if status.awaiting_heartbeat.contains(&brick.id) => "awaited",
-        (true, false) => "alive",
-        (false, false) if brick.boot == BootId(0) => "new",
-        (false, false) => "dead",
-    }
-}
-
-/// The number of chains that a brick is in.
-fn chain_count(status: &ClusterStatus, brick: BrickId) -> usize {
-    status.map.chains_of(brick).count()
-}
-
-/// The progress of the resyncs that a brick sends, if there are any.
-fn sync_of(status: &ClusterStatus, brick: &BrickInfo) -> Option<Progress> {
-    let report = report_of(status, brick.id);
-    let total = report.sync_total_bytes;
-    let heads = status.map.chains_of(brick.id).filter(|chain| chain.head() == Some(brick.id));
-    // The past rate does not predict how long a resync waits for space, or for the end of a pause.
-    let waits = !full_targets(status, heads).is_empty() || super::bricks::background::is_paused(&status.map);
-    let elapsed_ms = if waits { 0 } else { report.sync_ms };
-    (brick.alive && total > 0).then(|| Progress {
-        total,
-        done: report.sync_done_bytes.min(total),
-        elapsed: Duration::from_millis(elapsed_ms),
-    })
-}
-
-/// The full bricks among the resync targets of these chains.
-pub fn full_targets<'a>(
-    status: &ClusterStatus,
-    chains: impl Iterator<Item = &'a Chain>,
-) -> BTreeSet<BrickId> {
-    chains.flat_map(Chain::syncing).filter(|id| report_of(status, *id).is_full()).collect()
-}
-
-/// The chains of a brick that have no replacement for it, with the reasons.
-pub fn stuck_chains(status: &ClusterStatus, brick: BrickId) -> Vec<(ChainId, RepairObstacle)> {
-    let mine = |chain: &ChainId| status.map.chains.get(chain).is_some_and(|c| c.state_of(brick).is_some());
-    status.stuck.iter().filter(|(chain, _)| mine(chain)).copied().collect()
-}
-
-/// Formats brick numbers as the options take them.
-pub fn numbers<'a>(bricks: impl IntoIterator<Item = &'a BrickId>) -> String {
-    bricks.into_iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
 
 /// Whether a brick was removed: its number was assigned, and is not in the map. Numbers are never reused.
 pub fn is_removed(now: &ClusterStatus, brick: BrickId) -> bool {
     // A rolled-back namespace does not know the bricks that were added later.
     now.rollback.is_none() && brick.0 < now.desired.next_brick && !now.map.bricks.contains_key(&brick)
-}
-
-/// Why a rolled-back namespace stays so although all bricks have reported.
-pub const LACKS_CONVERSIONS: &str = "files have moved between pools since, and no running brick has the whole log of that: \
-    start the stopped bricks, or restore a newer backup; `brickyard namespace adopt --lose-data` resumes without the log, \
-    and reads of those files can then fail";
-
-/// The summary for a rolled-back namespace, with the bricks that it waits for.
-pub fn rollback_as_text(here: MapEpoch, behind: &Rollback) -> String {
-    let Rollback { newest, by, waits_for, lacks_conversions } = behind;
-    let waits = match waits_for.len() {
-        0 if **lacks_conversions => LACKS_CONVERSIONS.to_owned(),
-        0 => "their state is being adopted".to_owned(),
-        n => format!(
-            "nothing is read or changed until {} {} reported what {} seen: start {}; if {}: `brickyard namespace adopt --without {}`",
-            if n == 1 { "brick" } else { "bricks" },
-            numbers(waits_for) + if n == 1 { " has" } else { " have" },
-            if n == 1 { "it has" } else { "they have" },
-            if n == 1 { "it" } else { "them" },
-            if n == 1 { "it is lost" } else { "they are lost" },
-            numbers(waits_for)
-        ),
-    };
-    format!(
-        "SET BACK: the namespace's state is older than what brick {by} has seen (map {here}, brick {by} had {newest}): {waits}"
-    )
 }
 
 /// Describes the running resyncs and their progress.
@@ -184,7 +120,7 @@ pub fn bricks_as_json(status: &ClusterStatus) -> Value {
         let refused: Vec<Value> = refused
             .map(|r| {
                 json!({
-                    "why": note::rejection_name(r.reason),
+                    "why": notes::rejection_name(r.reason),
                     "host": r.host,
                     "endpoint": r.endpoint.to_string(),
                     "heard_ms": r.attempt_age_ms,
@@ -196,7 +132,9 @@ pub fn bricks_as_json(status: &ClusterStatus) -> Value {
             "host": brick.host,
             "disk_class": status.map.disk_class(brick.id),
             "endpoint": brick.endpoint.to_string(),
-            "state": brick_state(status, brick),
+            "device": status.devices.get(&brick.id).map(|device| &device.path),
+            "serial": status.devices.get(&brick.id).and_then(|device| device.serial.as_ref()),
+            "state": state_of(status, brick).to_string(),
             "draining": status.desired.draining.contains(&brick.id),
             "note": brick_note(status, brick),
             "refused": refused,
@@ -222,7 +160,7 @@ pub fn bricks_as_json(status: &ClusterStatus) -> Value {
     status.map.bricks.values().map(one).collect()
 }
 
-/// The bricks as a table. It has a column for the disk class only if a brick has one.
+/// The bricks as a table. It has the columns for the disk class and the device only if a brick has one.
 pub fn bricks_as_text(status: &ClusterStatus) -> String {
     let has_classes = !status.map.pools.disk_classes.is_empty();
     let header = [
@@ -237,7 +175,9 @@ pub fn bricks_as_text(status: &ClusterStatus) -> String {
         ">repaired",
         "endpoint",
     ];
-    let header = header.into_iter().chain(has_classes.then_some("class")).chain(["note"]);
+    let header = header.into_iter().chain(has_classes.then_some("class"));
+    let has_devices = !status.devices.is_empty();
+    let header = header.chain(has_devices.then_some("device")).chain(["note"]);
     let mut table = Table::new(&Vec::from_iter(header));
     for brick in status.map.bricks.values() {
         let report = report_of(status, brick.id);
@@ -246,7 +186,7 @@ pub fn bricks_as_text(status: &ClusterStatus) -> String {
         let cells = [
             brick.id.to_string(),
             brick.host.clone(),
-            brick_state(status, brick).to_owned(),
+            state_of(status, brick).to_string(),
             chain_count(status, brick.id).to_string(),
             size(report.total_bytes.saturating_sub(report.free_bytes)),
             size(report.free_bytes),
@@ -255,14 +195,15 @@ pub fn bricks_as_text(status: &ClusterStatus) -> String {
             report.repaired_blocks.to_string(),
             brick.endpoint.to_string(),
         ];
-        table.row(cells.into_iter().chain(class).chain([brick_note(status, brick)]));
+        let device = has_devices.then(|| device_of(status, brick.id).unwrap_or_else(|| "-".to_owned()));
+        table.row(cells.into_iter().chain(class).chain(device).chain([brick_note(status, brick)]));
     }
     table.to_string()
 }
 
-fn as_json(status: &ClusterStatus) -> Value {
+fn as_json(status: &ClusterStatus, verdict: &Verdict, remarks: &[String]) -> Value {
     let map = &status.map;
-    let judgement = health::judge(status);
+    let protection = Protection::of(status);
     let chains: Vec<Value> = map
         .chains
         .values()
@@ -275,10 +216,10 @@ fn as_json(status: &ClusterStatus) -> Value {
             json!({
                 "id": chain.id.0,
                 "epoch": chain.epoch.0,
-                "pool": pools::name_of(map, chain.id.pool()),
-                "whole": judgement.chains.get(&chain.id) == Some(&Health::Whole),
+                "pool": pool_name(map, chain.id.pool()),
+                "whole": protection.chains.get(&chain.id) == Some(&Health::Whole),
                 "lost": chain.is_lost(),
-                "takes_new_files": note::takes_new_files(map, chain.id),
+                "takes_new_files": notes::takes_new_files(map, chain.id),
                 "members": members,
             })
         })
@@ -292,8 +233,13 @@ fn as_json(status: &ClusterStatus) -> Value {
         "cluster": map.cluster.to_string(),
         "map_epoch": map.epoch.0,
         "replicas": map.replicas,
-        "health": judgement.condition.name(),
-        "data_lost": judgement.loss.is_some(),
+        "verdict": verdict.condition().name(),
+        "findings": Vec::from_iter(verdict.findings().into_iter().map(findings::as_json)),
+        "accepted": Vec::from_iter(verdict.accepted.iter().map(findings::as_json)),
+        "survives": verdict.survives(),
+        "not_checked": ([verdict.gaps(), remarks.to_vec()].concat()),
+        "health": verdict.of_filesystem().name(),
+        "data_lost": verdict.has_loss(),
         "behind": status.rollback.as_ref().map(|behind| json!({
             "newest_map": behind.newest.0,
             "brick": behind.by.0,
@@ -322,74 +268,40 @@ fn as_json(status: &ClusterStatus) -> Value {
     })
 }
 
-/// The message for a machine whose clock is off.
-fn skew_as_text(skew: &wire::meta::ClockSkew) -> String {
-    let side = if skew.offset_ms < 0 { "behind" } else { "ahead of" };
-    let seconds = (skew.offset_ms.unsigned_abs() + 500) / 1000;
-    let machine = crate::term::show::plain(&skew.machine);
-    format!("the clock of {machine} is {} {side} the other machines", units::duration(seconds))
-}
-
-/// The message for a partial partition between two bricks.
-fn apart_as_text(status: &ClusterStatus, [a, b]: [BrickId; 2], since: Duration) -> String {
-    let name = |brick: BrickId| match status.map.bricks.get(&brick) {
-        Some(info) => format!("brick {brick} ({} on {})", info.endpoint, info.host),
-        None => format!("brick {brick}"),
-    };
-    format!(
-        "\n{} and {} cannot reach each other for {} s, though both reach the namespace: check the network and firewalls between \
-         them. Until they can, each of their common chains keeps only one of the two up to date.\n",
-        name(a),
-        name(b),
-        since.as_secs()
-    )
-}
-
-fn as_text(status: &ClusterStatus) -> String {
+fn as_text(status: &ClusterStatus, verdict: &Verdict, remarks: &[String]) -> String {
     let map = &status.map;
-    let judgement = health::judge(status);
+    let protection = Protection::of(status);
     let mut text = format!(
-        "cluster {}, {}\n{}, map epoch {}, {}, {} unlinked but kept, {} being freed\n\n",
+        "cluster {}, {}\n{}, map epoch {}, {}, {} unlinked but kept, {} being freed\n{}\n",
         map.cluster,
-        judgement.summary,
+        plain(&verdict.summary()),
         counted(map.replicas, "replica", "replicas"),
         map.epoch,
         counted(status.inodes, "inode", "inodes"),
         status.orphans,
-        status.pending_truncations
+        status.pending_truncations,
+        findings::as_text(verdict, remarks)
     );
     text.push_str(&bricks_as_text(status));
     if !map.chains.is_empty() {
         text.push_str(&format!("\n{}{}", pools::as_text(status), pools::jobs_as_text(status)));
     }
-    for note in quorum::notes(&status.servers) {
-        text.push_str(&format!("\n{note}\n"));
-    }
-    for finding in disks::of_cluster(status) {
-        text.push_str(&format!("\n{}\n", finding.message));
-    }
     if let wire::rate_limit::BackgroundRate::Limited { .. } = *map.background {
         text.push_str(&format!("\n{}\n", super::bricks::background::as_text(*map.background)));
-    }
-    for skew in status.skewed_clocks.iter() {
-        text.push_str(&format!("\n{}: check its time synchronisation\n", skew_as_text(skew)));
-    }
-    for (pair, ms) in &status.partitioned_ms {
-        text.push_str(&apart_as_text(status, *pair, Duration::from_millis(*ms)));
     }
     let moving = map.chains.values().any(|c| c.syncing().next().is_some());
     if moving || status.desired.rebalancing {
         let why = if status.desired.rebalancing { "; rebalancing" } else { "" };
         text.push_str(&format!("\n{}{why}\n", resyncs_as_text(status)));
     }
-    let lacks_replica = |chain: &&Chain| judgement.chains.get(&chain.id) != Some(&Health::Whole);
+    let lacks_replica = |chain: &&Chain| protection.chains.get(&chain.id) != Some(&Health::Whole);
     if map.chains.values().any(|chain| lacks_replica(&chain)) {
         let mut chains = Table::new(&["chain", ">epoch", "replicas"]);
         for chain in map.chains.values().filter(lacks_replica) {
             let members: Vec<_> =
                 chain.members.iter().map(|m| format!("{} {}", m.brick, state_name(m.state))).collect();
             let members = if chain.is_lost() { "lost".to_owned() } else { members.join(", ") };
-            let members = members + &pools::chain_remark(status, &judgement, chain.id);
+            let members = members + &pools::chain_remark(status, &protection, chain.id);
             chains.row([chain.id.to_string(), chain.epoch.to_string(), members]);
         }
         text.push_str("\nchains that lack a replica:\n");
@@ -399,123 +311,4 @@ fn as_text(status: &ClusterStatus) -> String {
     text.push('\n');
     text.push_str(&table(&status.sessions).to_string());
     text
-}
-
-#[cfg(test)]
-pub(crate) mod tests {
-    use std::collections::BTreeSet;
-
-    use wire::id::{ChainEpoch, ClusterId};
-    use wire::map::{ClusterMap, Replica};
-    use wire::meta::{DesiredState, Downtime, ServerInfo, SlowDisk};
-    use wire::net::Endpoint;
-
-    use super::*;
-
-    /// A status that has only a map.
-    pub(crate) fn of(map: ClusterMap) -> ClusterStatus {
-        ClusterStatus {
-            damage: None,
-            skewed_clocks: Default::default(),
-            snapshots: Default::default(),
-            pools: Default::default(),
-            jobs: Default::default(),
-            loss: Default::default(),
-            slow_disks: Default::default(),
-            restarting: Default::default(),
-            too_full_to_repair: Default::default(),
-            rollback: None,
-            lost_inodes: Vec::new(),
-            awaiting_heartbeat: BTreeSet::new(),
-            servers: Vec::new(),
-            map,
-            bricks: Vec::new(),
-            sessions: Vec::new(),
-            inodes: 0,
-            orphans: 0,
-            pending_truncations: 0,
-            desired: DesiredState::new(0),
-            down_ms: Vec::new(),
-            quarantined_ms: Vec::new(),
-            stuck: Vec::new(),
-            partitioned_ms: Vec::new(),
-            unreachable_ms: Vec::new(),
-            rejected: Vec::new(),
-            irreplaceable: Vec::new(),
-        }
-    }
-
-    /// A cluster with one chain, whose two replicas are in these states.
-    fn with(states: [ReplicaState; 2]) -> ClusterStatus {
-        let mut map = ClusterMap::new(ClusterId([1; 16]), 2);
-        let member = |(brick, state)| Replica { brick: BrickId(brick), state };
-        let members = (0..).zip(states).map(member).collect();
-        map.chains.insert(ChainId(1), Chain { id: ChainId(1), epoch: ChainEpoch(1), members });
-        of(map)
-    }
-
-    /// Whether a row of the page matches a summary. `N` and `M` match numbers, and `...` matches the rest.
-    fn matches_row(row: &str, summary: &str) -> bool {
-        let bare = |word: &str| word.trim_end_matches([':', ',', ';']).to_owned();
-        let mut summary = summary.split(' ').map(bare);
-        row.split(' ').take_while(|word| *word != "...").map(bare).all(|word| {
-            let is_number = ["N", "M"].contains(&word.as_str());
-            summary
-                .next()
-                .is_some_and(|summary| summary == word || (is_number && summary.parse::<u64>().is_ok()))
-        })
-    }
-
-    /// The administrators' page has one row for each summary, and no other rows.
-    #[test]
-    fn the_page_explains_every_summary() {
-        let page = include_str!("../../../docs/admin/status.md");
-        let (_, table) = page.split_once("| Summary | Meaning | Action |\n").unwrap_or_default();
-        let rows = table.lines().take_while(|line| line.starts_with('|'));
-        let rows: BTreeSet<&str> = rows.filter_map(|row| row.split('`').nth(1)).collect();
-
-        let whole = || with([ReplicaState::Serving, ReplicaState::Serving]);
-        let mut no_chains = whole();
-        no_chains.map.chains.clear();
-        let mut crowded = whole();
-        crowded.map.bricks = pools::tests::map_without(&[]).bricks;
-        crowded.map.bricks.entry(BrickId(1)).and_modify(|brick| brick.host = "h0".to_owned());
-        let away = ServerInfo {
-            id: 1,
-            endpoint: Endpoint::Memory(1),
-            votes: true,
-            leads: false,
-            last_log_index: None,
-            down: Some(Downtime { ms: 5000, at_least: false }),
-            disk: None.into(),
-        };
-        let slow = SlowDisk { brick: BrickId(0), service_time_us: 1, usual_time_us: 1, is_evicted: false };
-        let behind = Rollback {
-            newest: MapEpoch(9),
-            by: BrickId(0),
-            waits_for: BTreeSet::new(),
-            lacks_conversions: false.into(),
-        };
-        let all = [
-            whole(),
-            no_chains,
-            with([ReplicaState::Serving, ReplicaState::Waiting]),
-            with([ReplicaState::LastServing, ReplicaState::Waiting]),
-            ClusterStatus { awaiting_heartbeat: BTreeSet::from([BrickId(0)]), ..whole() },
-            ClusterStatus { servers: vec![away; 2], ..whole() },
-            ClusterStatus { loss: wire::meta::Loss { events: 1, checked: 0, files: 0 }.into(), ..whole() },
-            crowded,
-            ClusterStatus { slow_disks: vec![slow].into(), ..whole() },
-            ClusterStatus { rollback: Some(behind), ..whole() },
-            ClusterStatus { damage: Some("a table is corrupt".to_owned()), ..whole() },
-        ];
-        let mut explained = BTreeSet::new();
-        for status in &all {
-            let summary = health::judge(status).summary;
-            let meant: Vec<&str> = rows.iter().copied().filter(|row| matches_row(row, &summary)).collect();
-            assert_eq!(meant.len(), 1, "{summary:?} is explained by {meant:?}");
-            explained.extend(meant);
-        }
-        assert_eq!(explained, rows);
-    }
 }

@@ -42,13 +42,6 @@ pub fn run(cluster: &ClusterOptions) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn kind_name(kind: LockKind) -> &'static str {
-    match kind {
-        LockKind::Flock => "flock",
-        LockKind::Range => "range",
-    }
-}
-
 fn mode_name(mode: LockMode) -> &'static str {
     match mode {
         LockMode::Shared => "shared",
@@ -57,9 +50,9 @@ fn mode_name(mode: LockMode) -> &'static str {
 }
 
 fn lock_name(kind: LockKind, mode: LockMode, range: LockRange) -> String {
-    let name = format!("{} {}", mode_name(mode), kind_name(kind));
+    let name = format!("{} {}", mode_name(mode), kind.name());
     match (kind, range.end) {
-        (LockKind::Flock, _) => name,
+        (LockKind::Flock | LockKind::Delegation(_), _) => name,
         (LockKind::Range, u64::MAX) => format!("{name} {}-", range.start),
         (LockKind::Range, end) => format!("{name} {}-{end}", range.start),
     }
@@ -142,7 +135,7 @@ fn as_json(stuck: &Stuck) -> Value {
             json!({
                 "path": stuck.paths.get(&wish.ino),
                 "inode": wish.ino.0,
-                "kind": kind_name(wish.kind),
+                "kind": wish.kind.name(),
                 "mode": mode_name(wish.mode),
                 "start": wish.range.start,
                 "end": end(wish.range),
@@ -171,6 +164,7 @@ mod tests {
         let (generation, since) = (LockGeneration(17), Timestamp::default());
         let by = LockHeld { session: SessionId(2), owner, handle, range, mode, pid: 80, generation, since };
         let mount = |session, host: &str| SessionStatus {
+            credential: None.into(),
             session,
             host: host.to_owned(),
             mount: "/mnt".to_owned(),

@@ -130,10 +130,6 @@ pub(crate) fn create(options: &Options) -> Result<String> {
             Joiner::Role(role) => (token.secret.hash(), role, token.to_string()),
             Joiner::Host => {
                 let version = admin.map().await?.version();
-                ensure!(
-                    version >= wire::version::HOST_TOKENS,
-                    "a host token needs a finalized upgrade: see `brickyard upgrade status`"
-                );
                 let may_administer = !options.no_admin;
                 if version >= wire::version::TOKEN_REVOCATION {
                     purpose = TokenPurpose::Host { may_administer };

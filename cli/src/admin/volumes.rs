@@ -7,15 +7,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use backup::{Change, Diff, Snapshot};
-use fs_client::volume::{Volume, VolumeError};
+use fs_client::volume::Volume;
 use wire::id::{Ino, SnapshotId};
-use wire::meta::volume::{Difference, EntryChange, InodeChange, VolumeRejection};
+use wire::meta::volume::{Difference, EntryChange, InodeChange};
 use wire::meta::{FileKind, Name};
 
 use crate::user::volume::{relative, snapshots_of_root, to_snapshot};
-
-/// How often a snapshot is tried whose pause has timed out. Each try leaves the writers less buffered data.
-const TAKE_ATTEMPTS: u32 = 3;
 
 pub(super) struct MountedVolume(pub Volume);
 
@@ -34,16 +31,9 @@ impl backup::Volume for MountedVolume {
 
     fn take(&self, text: &str, hold: Option<&str>) -> Result<Snapshot> {
         let (name, hold) = (name(text)?, hold.map(name).transpose()?);
-        let take = || {
-            hold.as_ref().map_or_else(|| self.0.take(&name, None), |hold| self.0.take_temporary(&name, hold))
-        };
-        let mut taken = take();
-        for _ in 1..TAKE_ATTEMPTS {
-            if matches!(taken, Err(VolumeError::Rejected(VolumeRejection::Timeout))) {
-                taken = take();
-            }
-        }
-        let info = taken?;
+        let info = hold
+            .as_ref()
+            .map_or_else(|| self.0.take(&name, None), |hold| self.0.take_temporary(&name, hold))?;
         // The cluster has given it to nobody, so no later run would find it.
         if info.uid != 0 {
             hold.as_ref().map_or_else(|| self.0.delete(info.id), |hold| self.0.release(info.id, hold))?;

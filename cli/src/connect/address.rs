@@ -61,8 +61,13 @@ fn with_own_addresses(text: &str, resolved: Vec<SocketAddr>) -> Result<Vec<Socke
     let Some(port) = resolved.first().filter(|_| is_own_name).map(SocketAddr::port) else {
         return Ok(resolved);
     };
-    let own = nodes::network::addresses()?.into_iter().map(|(_, net)| SocketAddr::from((net.addr(), port)));
-    Ok(own.filter(|at| !at.ip().is_loopback()).chain(resolved).collect())
+    let own = nodes::network::cards()?.into_iter().map(|card| SocketAddr::new(card.address, port));
+    Ok(own.filter(|at| at.is_ipv4() && !at.ip().is_loopback()).chain(resolved).collect())
+}
+
+/// The addresses as the value of an option.
+pub fn list(addresses: &[SocketAddr]) -> String {
+    Vec::from_iter(addresses.iter().map(SocketAddr::to_string)).join(",")
 }
 
 /// Parses the name of a host. It appears in tables, so it must be one word.
@@ -146,8 +151,12 @@ mod tests {
     fn own_name_gets_the_addresses_of_the_interfaces() {
         let loopback = vec!["127.0.1.1:71".parse().unwrap()];
         let all = with_own_addresses("master1:71", loopback.clone()).unwrap();
-        for (_, net) in nodes::network::addresses().unwrap() {
-            assert_eq!(all.contains(&(net.addr(), 71).into()), !net.addr().is_loopback(), "{all:?}");
+        for address in nodes::network::cards().unwrap().iter().map(|card| card.address) {
+            assert_eq!(
+                all.contains(&(address, 71).into()),
+                address.is_ipv4() && !address.is_loopback(),
+                "{all:?}"
+            );
         }
         assert!(all.ends_with(&loopback));
         for text in ["127.0.1.1:71", "127.0.1.1", "localhost:71"] {

@@ -210,16 +210,10 @@ impl Admin {
     /// # Errors
     /// The request fails, or gets an unexpected reply.
     pub async fn voters(&self) -> Result<Vec<SocketAddr>> {
-        let mut servers = match self.cluster(ClusterRequest::Servers).await? {
-            ClusterReply::Servers(servers) => servers,
+        match self.cluster(ClusterRequest::Servers).await? {
+            ClusterReply::Servers(servers) => Ok(super::quorum::voters(&servers)),
             other => bail!("unexpected reply from the namespace: {other:?}"),
-        };
-        servers.sort_by_key(|server| !server.leads);
-        Ok(servers
-            .iter()
-            .filter(|server| server.votes)
-            .filter_map(|server| server.endpoint.address())
-            .collect())
+        }
     }
 
     /// The end of the change journal.

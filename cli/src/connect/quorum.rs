@@ -3,15 +3,12 @@
 //! 1. Only a server's own answer shows that it is the leader, because a follower may still name a dead leader
 //!    (`leader_is_known_only_by_its_own_answer`).
 
-use files::units;
+use health::servers::{downtime, named, notes};
 use serde_json::{Value, json};
-use wire::meta::{Downtime, ServerInfo};
+use wire::meta::ServerInfo;
 use wire::net::Endpoint;
 
-use crate::term::show::{Table, counted};
-
-/// A server that lacks this many log entries is reported as lagging. The leader keeps that many for slow followers.
-const FAR_BEHIND: u64 = 10_000;
+use crate::term::show::Table;
 
 /// The answers of the servers that could be reached.
 #[derive(Debug, Default)]
@@ -146,20 +143,9 @@ impl QuorumStatus {
     }
 }
 
-/// Names a server in a message.
-pub fn named(member: &ServerInfo) -> String {
-    format!("server {:016x} at {}", member.id, member.endpoint)
-}
-
 /// Names several servers.
 fn join<'a>(members: impl Iterator<Item = &'a ServerInfo>) -> String {
     members.map(named).collect::<Vec<_>>().join(" and ")
-}
-
-/// For how long a server has not answered.
-fn downtime(away: Downtime) -> String {
-    let time = units::duration(away.ms / 1000);
-    if away.at_least { format!("{time} or longer") } else { time }
 }
 
 /// Names servers, each with the time since its last answer.
@@ -171,65 +157,11 @@ pub fn silent(members: &[ServerInfo]) -> String {
     members.iter().map(one).collect::<Vec<_>>().join(" and ")
 }
 
-/// The number of log entries by which a voter lags the leader, if it is far behind.
-pub fn lag(members: &[ServerInfo], member: &ServerInfo) -> Option<u64> {
-    let has = members.iter().find(|member| member.leads)?.last_log_index?;
-    Some(has.saturating_sub(member.last_log_index.unwrap_or(0)))
-        .filter(|lag| member.votes && *lag >= FAR_BEHIND)
-}
-
-/// For how long a server's disk has hung, if it does.
-pub fn hung_ms(member: &ServerInfo) -> Option<u64> {
-    member.disk.map(|disk| disk.hung_ms).filter(|ms| *ms > 0)
-}
-
-/// The number of servers that are down, hung or far behind, according to the leader.
-pub fn unhealthy(members: &[ServerInfo]) -> usize {
-    members.iter().filter(|member| is_unhealthy(members, member)).count()
-}
-
-/// Whether a server is down, hung or far behind.
-pub fn is_unhealthy(members: &[ServerInfo], member: &ServerInfo) -> bool {
-    member.down.is_some() || hung_ms(member).is_some() || lag(members, member).is_some()
-}
-
-/// The problems of the servers according to the leader, with advice.
-pub fn notes(members: &[ServerInfo]) -> Vec<String> {
-    let mut notes = Vec::new();
-    for member in members {
-        if let Some(ms) = hung_ms(member) {
-            notes.push(format!(
-                "the disk of {} has not answered for {}: check it and its cable; the server does not lead meanwhile",
-                named(member),
-                units::duration(ms / 1000)
-            ));
-        } else if let Some(away) = member.down {
-            notes.push(format!(
-                "{} is down for {}: start it again, with its directory, or check the network; if it is lost for good, \
-                 run `brickyard namespace remove {:016x}`, then add another server",
-                named(member),
-                downtime(away),
-                member.id
-            ));
-        } else if let Some(lag) = lag(members, member) {
-            notes.push(format!(
-                "{} is {} behind the leader: check its disk, its load and its network; until it has caught up, it \
-                 cannot lead or make up for another failure",
-                named(member),
-                counted(lag, "change", "changes")
-            ));
-        }
-    }
-    let voters = members.iter().filter(|member| member.votes);
-    let (all, away) = (voters.clone().count(), voters.filter(|member| member.down.is_some()).count());
-    // Only a bare majority is left.
-    if away > 0 && all - away <= all / 2 + 1 {
-        notes.push(format!(
-            "one more failure loses the quorum: with {} of {all} nothing can be changed",
-            (all - away).saturating_sub(1)
-        ));
-    }
-    notes
+/// The addresses of the voting servers, with the leader first.
+pub fn voters(members: &[ServerInfo]) -> Vec<std::net::SocketAddr> {
+    let mut voters = Vec::from_iter(members.iter().filter(|member| member.votes));
+    voters.sort_by_key(|member| !member.leads);
+    voters.iter().filter_map(|member| member.endpoint.address()).collect()
 }
 
 /// The servers as JSON, according to the leader.
@@ -257,6 +189,8 @@ fn one_as_json(member: &ServerInfo, answers: bool) -> Value {
 
 #[cfg(test)]
 mod tests {
+    use wire::meta::Downtime;
+
     use super::*;
 
     fn member(id: u64, leads: bool, has: u64) -> ServerInfo {
@@ -319,7 +253,7 @@ mod tests {
     #[test]
     fn down_and_lagging_servers_get_advice() {
         let mut all = [member(1, true, 50_000), member(2, false, 49_000), member(3, false, 50_000)];
-        assert!(notes(&all).is_empty() && unhealthy(&all) == 0);
+        assert!(notes(&all).is_empty());
         all[2].down = Some(Downtime { ms: 12_000, at_least: false });
         let reported = notes(&all);
         assert!(
@@ -332,7 +266,6 @@ mod tests {
         let reported = notes(&all);
         assert!(reported[0].contains("is 20000 changes behind"), "{reported:?}");
         assert!(reported[1].contains("down for 12 s or longer"), "{reported:?}");
-        assert_eq!(unhealthy(&all), 2);
         let five: Vec<_> = (1..=5).map(|id| member(id, id == 1, 5)).collect();
         let mut five = quorum(&[(1, &five)]).members().to_vec();
         five[4].down = all[2].down;

@@ -4,11 +4,12 @@
 //! DIR/brick.json, ...    the brick itself (`store::dir`)
 //! DIR/node/server.cred   the credential of the server that serves it
 //! DIR/node/server.json   the server's address and host name
+//! DIR/node/machine-id    that of the machine on which those were saved
 //! DIR/node/store         the store ID of a brick that is being created, which makes a retry idempotent
 //! ```
 //!
 //! 1. A directory with foreign content is never formatted, and all directories are checked before a token is used
-//!    (`tests`: `hosts_misuse`).
+//!    (`tests`: `slow::setup::misuse`).
 //! 2. An unusable directory does not keep the others from being served (`tests`:
 //!    `a_directory_that_cannot_be_served_keeps_no_other_from_it`).
 //! 3. An empty directory is formatted only with `--join`, because it may be the mount point of a missing disk (`tests`:
@@ -32,6 +33,8 @@ const KIND: Kind = Kind {
     format: 1,
     advice: "remove it, and give --listen ADDR:PORT (and --host, if it was used) again",
 };
+
+const MACHINE_ID: &str = "machine-id";
 
 /// The content of `server.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -153,7 +156,8 @@ impl BrickDir {
     /// The paths that [`Self::save_credential`], [`Self::save_server`] and [`Self::pending_store_id`] will create, for
     /// [`dirs::remove_created`].
     pub fn missing_paths(&self) -> Vec<PathBuf> {
-        let files = ["server.cred", "server.json", "store"].map(|name| node(&self.dir).join(name));
+        let files =
+            ["server.cred", "server.json", MACHINE_ID, "store"].map(|name| node(&self.dir).join(name));
         let above = dirs::missing_ancestors(&self.credential_file());
         files.into_iter().filter(|file| !file.exists()).chain(above).collect()
     }
@@ -202,7 +206,19 @@ impl BrickDir {
         if self.server()?.as_ref() != Some(server) {
             dirs::write(&node(&self.dir).join("server.json"), KIND, server)?;
         }
-        Ok(())
+        match dirs::machine_id().filter(|own| Some(own) != self.machine_id().as_ref()) {
+            Some(own) => dirs::publish(&node(&self.dir).join(MACHINE_ID), own.as_bytes()),
+            None => Ok(()),
+        }
+    }
+
+    fn machine_id(&self) -> Option<String> {
+        std::fs::read_to_string(node(&self.dir).join(MACHINE_ID)).ok()
+    }
+
+    /// Whether the server's files were saved on a machine with another ID.
+    pub fn was_in_another_machine(&self) -> bool {
+        self.machine_id().zip(dirs::machine_id()).is_some_and(|(saved, own)| saved != own)
     }
 
     /// The store ID for a new brick in this directory. It stays the same until the brick is formatted.

@@ -22,6 +22,16 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use wire::net::CredentialError;
 
+/// The mount point that the units name.
+pub(crate) const DEFAULT_MOUNT: &str = "/mnt/brickyard";
+pub(crate) const ALERTS_VARIABLE: &str = "BRICKYARD_ALERTS";
+pub(crate) const DEFAULT_ALERTS: &str = "/var/lib/brickyard/alerts";
+
+/// The alerts directory of this host's dashboard.
+pub(crate) fn alerts() -> PathBuf {
+    std::env::var_os(ALERTS_VARIABLE).map_or(DEFAULT_ALERTS.into(), PathBuf::from)
+}
+
 /// The kind of an identity file, which is a JSON object with `magic` and `format`.
 #[derive(Debug, Clone, Copy)]
 pub struct Kind {
@@ -31,6 +41,11 @@ pub struct Kind {
     pub format: u32,
     /// The advice for a damaged file.
     pub advice: &'static str,
+}
+
+/// The ID that this machine's system has got at its installation. A container may have none.
+pub fn machine_id() -> Option<String> {
+    fs::read_to_string("/etc/machine-id").ok().map(|id| id.trim().to_owned()).filter(|id| !id.is_empty())
 }
 
 /// Creates a directory with mode 0700, unless it exists.
@@ -138,7 +153,11 @@ pub fn foreign_entry(dir: &Path, ours: &[&str]) -> Result<Option<String>> {
         // A temporary file ends in `.new`, or in that and a process ID.
         let published = text.trim_end_matches(|char: char| char.is_ascii_digit()).strip_suffix(".new.");
         let published = published.or(text.strip_suffix(".new")).unwrap_or(&text);
-        if name != "lost+found" && !ours.contains(&published) && !ours.contains(&&*text) {
+        if name != "lost+found"
+            && !text.starts_with(namespace_dir::REMOVED_PREFIX)
+            && !ours.contains(&published)
+            && !ours.contains(&&*text)
+        {
             return Ok(Some(name.display().to_string()));
         }
     }

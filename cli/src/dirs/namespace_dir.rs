@@ -36,6 +36,8 @@ pub const KIND: Kind = Kind {
 pub const IDENTITY: &str = "member.json";
 /// The name of the identity file until `init` has made all other parts. Such a server has never run.
 pub const UNFINISHED: &str = "member.unfinished";
+/// The beginning of the name of a subdirectory with a former server's files. A new server may lie beside it.
+pub const REMOVED_PREFIX: &str = "removed-server-";
 /// The name of the directory with the state.
 pub const STATE: &str = "state";
 
@@ -135,6 +137,36 @@ pub fn with_servers(credential: Credential, members: impl Iterator<Item = Endpoi
     let mut known = credential.namespaces().to_vec();
     known.extend(members.filter(|member| !credential.namespaces().contains(member)));
     credential.with_namespaces(known)
+}
+
+/// Puts these servers before the others in a credential's list.
+pub fn with_first(credential: Credential, servers: &[SocketAddr]) -> Credential {
+    let mut all = Vec::new();
+    for server in servers.iter().copied().map(Endpoint::Tls).chain(credential.namespaces().iter().copied()) {
+        all.extend((!all.contains(&server)).then_some(server));
+    }
+    credential.with_namespaces(all)
+}
+
+/// Gives a stopped server another address. `others` are further addresses at which it looks for the other servers. The identity
+/// file is written last, so an interrupted move is completed by repeating it.
+///
+/// # Errors
+/// The server runs or is no member, or its directory cannot be written.
+pub fn move_to(dir: &Path, listen: SocketAddr, others: &[SocketAddr]) -> Result<()> {
+    let identity = identity_in(dir)?;
+    let _lock = dirs::lock(&dir.join("lock"))?;
+    ensure!(!identity.removed, "{} holds no active namespace server", dir.display());
+    for file in [dir.join("server.cred"), admin_credential(dir)].iter().filter(|file| file.exists()) {
+        let credential = Credential::load(file)?;
+        let mut saved = credential.namespaces().to_vec();
+        saved.retain(|old| *old != Endpoint::Tls(identity.listen));
+        dirs::replace_credential(
+            file,
+            &with_first(credential.with_namespaces(saved), &[&[listen], others].concat()),
+        )?;
+    }
+    dirs::write(&dir.join(IDENTITY), KIND, &Identity { listen, ..identity })
 }
 
 /// Adds the advice to an error that prevents the namespace from opening.

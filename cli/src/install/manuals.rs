@@ -7,7 +7,7 @@ use clap_complete::Shell;
 use clap_mangen::Man;
 use clap_mangen::roff::{Roff, roman};
 
-use crate::roles::mount;
+use crate::launch::mount;
 
 /// A path below `share`, and its content.
 type File = (String, Vec<u8>);

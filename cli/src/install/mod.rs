@@ -15,7 +15,7 @@ use clap::Args;
 use rustix::fs::Mode;
 
 use self::commands::{GRID_ENGINE, SLURM};
-use crate::roles::mount;
+use crate::launch::mount;
 
 /// The program's path in the units of `dist/systemd`.
 const PROGRAM_IN_UNITS: &str = "/usr/local/bin/brickyard";

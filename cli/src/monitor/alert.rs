@@ -3,7 +3,6 @@
 use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -14,9 +13,12 @@ use dashboard::alerts::silences::Silence;
 use dashboard::alerts::{SAVE_EVERY_S, delivery};
 use dashboard::format;
 use files::units;
+use health::Remedy;
 use monitor::now_s;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
+use crate::dirs::{ALERTS_VARIABLE, DEFAULT_ALERTS};
 use crate::term::show::{Table, plain};
 
 /// Options of `brickyard alert`.
@@ -25,13 +27,7 @@ pub struct Options {
     #[command(subcommand)]
     command: Command,
     /// The directory that `brickyard dashboard --alerts` uses on this host
-    #[arg(
-        long,
-        global = true,
-        value_name = "DIR",
-        env = "BRICKYARD_ALERTS",
-        default_value = "/var/lib/brickyard/alerts"
-    )]
+    #[arg(long, global = true, value_name = "DIR", env = ALERTS_VARIABLE, default_value = DEFAULT_ALERTS)]
     alerts: PathBuf,
 }
 
@@ -105,9 +101,9 @@ fn test(directory: &Directory, as_json: bool) -> Result<ExitCode> {
                 result.as_ref().map_or_else(|error| format!("FAILED: {}", plain(error)), |()| "sent".into())
             );
         }
-        results.lock().unwrap_or_else(PoisonError::into_inner).push((destination.to_owned(), result.err()));
+        results.lock().push((destination.to_owned(), result.err()));
     });
-    let mut results = results.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let mut results = results.into_inner();
     results.sort();
     if as_json {
         let entry = |(destination, error): &(String, Option<String>)| json!({ "destination": destination, "error": error });
@@ -125,6 +121,7 @@ fn list(directory: &Directory, as_json: bool) -> Result<()> {
             json!({
                 "id": id, "kind": finding.kind, "subject": finding.subject, "severity": finding.severity,
                 "message": finding.message, "since_s": since_s, "silenced": is_silenced(id),
+                "remedies": Vec::from_iter(finding.remedies.iter().map(Remedy::as_json)),
             })
         };
         let alerts = Vec::from_iter(state.engine.active.iter().map(entry));

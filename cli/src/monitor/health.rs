@@ -1,28 +1,21 @@
-//! `brickyard health`, a Nagios plugin.
-//!
-//! A thread that waits for a hung mount can keep its process from exiting. So a child process reads the mount, and this one
-//! does not wait for it.
+//! `brickyard health`, a Nagios plugin. With `--parent` it is the child process that checks the mount.
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode, Stdio};
-use std::sync::mpsc::{Receiver, channel};
+use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Result, anyhow};
 use clap::{Args, ValueEnum};
-use dashboard::checks::{self, Report};
-use dashboard::finding::{Area, Kind};
-use dashboard::nagios;
-use dashboard::observation::{Observation, read_mount};
-use dashboard::rules::Rules;
 use files::advice::NO_CLUSTER;
 use files::units;
-use monitor::overview::Overview;
+use health::observation::Outage;
+use health::{Area, Observation, Verdict, nagios};
 use rustix::process::Signal;
 
 use super::StorageOptions;
 use crate::process::signals::ParentOptions;
 use crate::term::errors;
+use crate::verdict::{self, Limits, MountAnswer, MountCheck, Reports, areas, in_background};
 
 /// The part of the timeout that is left for starting and printing.
 const MARGIN: Duration = Duration::from_millis(300);
@@ -32,11 +25,11 @@ const MARGIN: Duration = Duration::from_millis(300);
 enum Part {
     /// Bricks, chains and free space; needs a credential
     Storage,
-    /// The quorum and the namespace servers; needs a credential
+    /// The quorum, the namespace servers and the credentials; needs a credential
     Namespace,
     /// The master, its settings and its queues, and a full filesystem
     Scheduler,
-    /// Hosts that are down, and metrics out of range
+    /// Hosts that are down, metrics out of range, missing GPUs and late backups
     Hosts,
     /// Services that are down
     Services,
@@ -67,7 +60,7 @@ pub struct Options {
     root: Option<PathBuf>,
     #[command(flatten)]
     storage: StorageOptions,
-    /// Take the thresholds from this alerts.toml
+    /// Take the thresholds from this alerts.toml [default: that of this host's dashboard]
     #[arg(long, value_name = "FILE")]
     rules: Option<PathBuf>,
     /// Answer within this time; a plain number means seconds
@@ -96,8 +89,8 @@ pub fn run(options: Options) -> ExitCode {
     let title = options.part.map_or("brickyard", |part| part.area().name());
     let outcome = match options.parent.parent {
         Some(_) => check_mount(&options).map(|()| ExitCode::SUCCESS),
-        None => check(options).map(|reports| {
-            let (line, code) = nagios::verdict(title, &reports);
+        None => check(&options).map(|(verdict, remarks)| {
+            let (line, code) = nagios::verdict(title, &verdict, &remarks);
             println!("{line}");
             code.into()
         }),
@@ -105,124 +98,86 @@ pub fn run(options: Options) -> ExitCode {
     outcome.unwrap_or_else(|error| unknown(&errors::one_line(&error)))
 }
 
-impl Options {
-    fn areas(&self, on_mount: bool) -> Vec<Area> {
-        let is_meant = |area: &Area| {
-            (*area > Area::Storage) == on_mount && self.part.is_none_or(|part| part.area() == *area)
-        };
-        Area::ALL.into_iter().filter(is_meant).collect()
+/// The control directory that `--root` means. A mount without one has no scheduler.
+fn control_directory(given: &Path) -> Result<PathBuf, String> {
+    let below = given.join(".cluster");
+    match below.try_exists() {
+        Ok(false)
+            if files::mounts::read()
+                .is_ok_and(|all| all.iter().any(|mount| mount.is_brickyard() && mount.path == given)) =>
+        {
+            Err(format!("{} has no .cluster", given.display()))
+        }
+        Ok(false) => Ok(given.to_owned()),
+        Ok(true) | Err(_) => Ok(below),
     }
-
-    fn rules(&self) -> Result<Rules> {
-        Ok(self.rules.as_deref().map(Rules::load).transpose()?.unwrap_or_default())
-    }
-}
-
-fn reports(areas: &[Area], seen: &Observation, rules: &Rules) -> Vec<Report> {
-    areas.iter().filter_map(|area| checks::check(*area, seen, rules)).collect()
-}
-
-/// What the child prints: the reports, or why no mount was found.
-type MountAnswer = Result<Vec<Report>, String>;
-
-fn observe(root: &Path, areas: &[Area]) -> Observation {
-    let mut seen = Observation {
-        mount: read_mount(root).into(),
-        masters: queue::masters::status(root).into(),
-        ..Observation::default()
-    };
-    if areas.iter().any(|area| matches!(area, Area::Scheduler | Area::Hosts)) {
-        seen.scheduler = Overview::load(root).into();
-    }
-    if areas.contains(&Area::Services) {
-        seen.services = services::status::list(root).into();
-    }
-    if areas.contains(&Area::Vms) {
-        seen.vms = vm::Client::new(root).and_then(|client| client.list()).into();
-    }
-    seen
 }
 
 /// The child's work.
 fn check_mount(options: &Options) -> Result<()> {
     options.parent.tie(Signal::KILL)?;
-    let (areas, rules) = (options.areas(true), options.rules()?);
-    let below = |given: PathBuf| Some(given.join(".cluster")).filter(|dir| dir.is_dir()).unwrap_or(given);
-    let root = options.root.clone().map(below).map_or_else(commands::control_directory, Ok);
+    let areas = areas(options.part.map(Part::area), true);
+    let limits = options.rules.as_deref().map(Limits::load).transpose()?.unwrap_or_default();
+    let root = match &options.root {
+        Some(given) => control_directory(given),
+        None => commands::control_directory().map_err(|error| error.to_string()),
+    };
     let answer: MountAnswer =
-        root.map(|root| reports(&areas, &observe(&root, &areas), &rules)).map_err(|error| error.to_string());
+        root.map(|root| verdict::reports(&areas, &Observation::of_mount(&root, &areas), &limits.thresholds));
     println!("{}", serde_json::to_string(&answer)?);
     Ok(())
 }
 
-fn in_background<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<Receiver<T>> {
-    let (give, take) = channel();
-    std::thread::Builder::new().spawn(move || give.send(work()).is_ok()).context("cannot start a thread")?;
-    Ok(take)
+/// Asks the namespace, unless there is no credential.
+fn read_storage(options: &Options, deadline: Instant) -> Result<Observation> {
+    let left = || deadline.saturating_duration_since(Instant::now());
+    // The choice of a default credential asks the mount of the working directory, which may hang.
+    let given = options.storage.clone();
+    let chosen = in_background(move || given.or_default())?.recv_timeout(left() / 2);
+    let chosen =
+        chosen.unwrap_or_else(|_| Err(anyhow!("the mount of the working directory does not answer")))?;
+    let Some(reader) = chosen.reader()? else { return Ok(Observation::default()) };
+    let late =
+        || Outage { why: format!("no answer within {} s", options.timeout.as_secs()), silent: Vec::new() };
+    Ok(verdict::observe(in_background(reader)?.recv_timeout(left()).unwrap_or_else(|_| Err(late()))))
 }
 
-/// The child has the same arguments. It shares no descriptor with the caller, who may wait for the end of the output.
-fn start_child() -> Result<Receiver<Result<MountAnswer>>> {
-    let mut command = Command::new("/proc/self/exe");
-    command.args(std::env::args_os().skip(1)).args(["--parent", &std::process::id().to_string()]);
-    let child = command
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null())
-        .spawn()
-        .context("cannot start a process")?;
-    in_background(move || {
-        let output = child.wait_with_output()?;
-        serde_json::from_slice(&output.stdout).with_context(|| {
-            format!("the check of the mount has failed: {}", String::from_utf8_lossy(&output.stdout))
-        })
-    })
-}
-
-fn check(options: Options) -> Result<Vec<Report>> {
+fn check(options: &Options) -> Result<(Verdict, Vec<String>)> {
     let deadline = Instant::now() + options.timeout - MARGIN;
-    let (left, late) = (
-        || deadline.saturating_duration_since(Instant::now()),
-        format!("no answer within {} s", options.timeout.as_secs()),
-    );
-    let (rules, storage_areas) = (options.rules()?, options.areas(false));
-    let mount = (!options.areas(true).is_empty()).then(start_child).transpose()?;
-    let mut skipped = None;
-    let mut reader = None;
-    if !storage_areas.is_empty() {
-        // The choice of a default credential asks the mount of the working directory, which may hang.
-        let given = options.storage.clone();
-        let chosen = in_background(move || given.or_default())?.recv_timeout(left() / 2);
-        match chosen.unwrap_or_else(|_| Err(anyhow!("the mount of the working directory does not answer"))) {
-            Ok(storage) => reader = storage.reader()?,
-            Err(why) if mount.is_none() => return Err(why),
-            Err(why) => skipped = Some(format!("storage is not checked ({})", errors::one_line(&why))),
+    let only = options.part.map(Part::area);
+    let data = options.storage.data.as_deref();
+    let mut remarks = Vec::new();
+    let limits = match &options.rules {
+        Some(file) => Limits::load(file)?,
+        None => Limits::of_dashboard(data, &mut remarks),
+    };
+    let reads_mount = !areas(only, true).is_empty();
+    let mount = reads_mount.then(|| MountCheck::start(only, options.root.as_deref(), &limits)).transpose()?;
+    // A check of the mount alone needs the status only for the findings that were accepted.
+    let seen = match read_storage(options, deadline) {
+        Ok(seen) => seen,
+        Err(error) if !reads_mount || options.storage.is_given() => return Err(error),
+        Err(why) => {
+            remarks.extend(
+                only.is_none().then(|| format!("storage is not checked ({})", errors::one_line(&why))),
+            );
+            Observation::default()
         }
-    }
-    let mut found = Vec::new();
-    if let Some(storage) = reader.map(in_background).transpose()? {
-        let seen = Observation {
-            storage: storage.recv_timeout(left()).unwrap_or_else(|_| Err(late.clone())).into(),
-            ..Observation::default()
-        };
-        found = reports(&storage_areas, &seen, &rules);
-    }
-    match mount.map(|answer| answer.recv_timeout(left())) {
+    };
+    let mut found: Reports = verdict::reports(&areas(only, false), &seen, &limits.thresholds);
+    match mount.map(|mount| mount.finish(deadline, options.timeout, &seen.mount_point)).transpose()? {
         None => {}
-        Some(Err(_)) => found.push(Report::hidden_by(Kind::MountDown, format!("the mount gives {late}"))),
-        Some(Ok(answer)) => match answer? {
-            Ok(reports) => found.extend(reports),
-            Err(no_mount) if found.is_empty() => return Err(anyhow!(no_mount)),
-            // A monitoring server may have a credential and no mount.
-            Err(why) if why.ends_with(NO_CLUSTER) => {
-                found.push(Report { summary: "nothing is mounted here".into(), ..Report::default() });
+        Some(Ok(reports)) => found.extend(reports),
+        Some(Err(no_mount)) if found.is_empty() => return Err(anyhow!(no_mount)),
+        // A monitoring server may have a credential and no mount.
+        Some(Err(why)) if why.ends_with(NO_CLUSTER) => {
+            let own = seen.storage.current().filter(|_| !options.storage.is_given());
+            match own.and_then(|status| verdict::of_lost_mount(status, only)) {
+                Some(reports) => found.extend(reports),
+                None => remarks.push("nothing is mounted here".into()),
             }
-            Err(why) => {
-                let summary = format!("the scheduler is not checked ({why})");
-                found.push(Report { summary, ..Report::default() });
-            }
-        },
+        }
+        Some(Err(why)) => remarks.push(format!("the scheduler is not checked ({why})")),
     }
-    found.extend(skipped.map(|summary| Report { summary, ..Report::default() }));
-    Ok(found)
+    Ok((Verdict::new(found, &seen, &limits.thresholds, &verdict::installation(data)?), remarks))
 }

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use dashboard::load::{Consumer, Load, Rates, Workload};
 use dashboard::observation::ReadLoad;
 use tokio::runtime::Runtime;
 use wire::io_limit::{IoLimit, IoTarget};
 use wire::meta::load::{self, ClusterLoad, IoCounts, LoadRequest};
 use wire::meta::{ClusterReply, ClusterRequest};
-use wire::version::{Added, LOAD};
+use wire::version::Added;
 
 use crate::connect::connection::Admin;
 use crate::term::errors::one_line;
@@ -64,12 +64,11 @@ fn observed(cluster: &ClusterLoad, limits: &[IoLimit]) -> Load {
         }
     };
     let consumers = load::busiest(sums, CONSUMERS_MAX).into_iter().map(consumer).collect();
-    Load { total: rates(&cluster.total), consumers }
+    Load { total: rates(&cluster.total), consumers, limits: limits.to_vec() }
 }
 
 async fn ask(admin: &Admin) -> Result<Load> {
     let map = admin.map().await?;
-    ensure!(map.version() >= LOAD, "mounts report it after `brickyard upgrade finalize`");
     match admin.cluster(ClusterRequest::Load(Added(LoadRequest::Read { paths_of: Some(NO_USER) }))).await? {
         ClusterReply::Load(Added(cluster)) => Ok(observed(&cluster, &map.io_limits)),
         other => bail!("unexpected reply from the namespace: {other:?}"),

@@ -1,5 +1,6 @@
-//! The commands `dashboard`, `health`, `alert` and `metric`. They pass the storage's state to the `dashboard` crate.
+//! The commands `dashboard`, `health`, `accept`, `alert` and `metric`.
 
+pub(crate) mod accept;
 pub(crate) mod alert;
 pub(crate) mod health;
 mod load;
@@ -16,9 +17,9 @@ use dashboard::observation::{ReadLoad, ReadStorage};
 use dashboard::volumes::ReadVolumes;
 use tokio::runtime::{Handle, Runtime};
 
-use crate::admin::status::observed;
 use crate::connect::connection::{self, Admin, ClusterOptions};
 use crate::connect::own_cluster;
+use crate::verdict;
 
 /// How to reach the namespace, if at all.
 #[derive(Debug, Clone, Args)]
@@ -35,12 +36,16 @@ pub struct StorageOptions {
 }
 
 impl StorageOptions {
+    fn is_given(&self) -> bool {
+        self.cred.is_some() || self.data.is_some()
+    }
+
     /// Falls back to the default administrator's credential, if no other is given and this user can read it.
     ///
     /// # Errors
     /// There is no credential of the cluster that is meant.
     fn or_default(mut self) -> Result<Self> {
-        if self.cred.is_none() && self.data.is_none() {
+        if !self.is_given() {
             let default = own_cluster::credential(None, self.join.as_deref())?;
             let readable = default.filter(|path| std::fs::File::open(path).is_ok());
             self.cred =
@@ -51,8 +56,7 @@ impl StorageOptions {
 
     /// `None` without a credential.
     fn cluster(self) -> Option<ClusterOptions> {
-        let has_credential = self.cred.is_some() || self.data.is_some();
-        has_credential.then_some(ClusterOptions {
+        self.is_given().then_some(ClusterOptions {
             data: self.data,
             cred: self.cred,
             join: self.join,
@@ -84,7 +88,7 @@ impl StorageOptions {
     /// `None` without a credential. The function must not run on an asynchronous thread.
     fn reader(self) -> Result<Option<ReadStorage>> {
         let Some((runtime, admin)) = self.connect()? else { return Ok(None) };
-        Ok(Some(Box::new(move || Ok(runtime.block_on(observed::read(&admin))))))
+        Ok(Some(Box::new(move || runtime.block_on(verdict::read_storage(&admin)))))
     }
 
     /// Like [`Self::reader`], for the load.

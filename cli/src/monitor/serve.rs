@@ -10,9 +10,9 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use dashboard::alerts::Alerts;
 use dashboard::observation::Observer;
-use dashboard::remedy::Installation;
 use dashboard::tls::Tls;
 use dashboard::web::{self, Passwords};
+use health::Installation;
 use rustix::process::Signal;
 
 use super::StorageOptions;
@@ -89,15 +89,15 @@ pub fn run(options: Options) -> Result<ExitCode> {
     }
     let absolute = |path: &Path| std::path::absolute(path).context("cannot find the working directory");
     let installation = Installation {
-        mount: absolute(&options.root)?.parent().unwrap_or(Path::new("/")).to_owned(),
         data: options.storage.data.as_deref().map(absolute).transpose()?,
-        alerts: options.alerts.as_deref().map(absolute).transpose()?,
         is_single_host: options.inherit,
     };
     let load = options.storage.clone().load_reader()?;
     let storage = options.storage.clone().reader()?;
-    let observer = Arc::new(Observer::start(&options.root, storage, load).context("cannot start threads")?);
-    let alerts = Alerts::start(observer.clone(), installation)?;
+    let observer =
+        Arc::new(Observer::start(&absolute(&options.root)?, storage, load).context("cannot start threads")?);
+    let alerts =
+        Alerts::start(observer.clone(), options.alerts.as_deref().map(absolute).transpose()?, installation)?;
     lifecycle::run(async {
         let mut stop = StopSignals::new()?;
         listener.set_nonblocking(true)?;

@@ -1,10 +1,8 @@
 //! The subcommands of `brickyard node` that show and change the list of nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::IsTerminal;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
@@ -20,6 +18,7 @@ use serde_json::json;
 
 use super::{OrNone, site, text};
 use crate::connect::control_directory::{ControlOptions, print_done};
+use crate::term::progress::ProgressLine;
 use crate::term::show::{Table, counted, plain, print_fields};
 
 /// The settings that a node can do without.
@@ -84,9 +83,9 @@ pub struct AddOptions {
     /// The MAC address of the card that each node boots from, with commas between them
     #[arg(long)]
     mac: List<Mac>,
-    /// The IPv4 address that each card gets, such as 10.77.0.101 or '10.77.0.[101-104]'
+    /// The address that each card gets, such as 10.77.0.101 or '10.77.0.[101-104]'
     #[arg(long)]
-    address: List<Ipv4Addr>,
+    address: List<IpAddr>,
     /// Its group
     #[arg(long)]
     group: Label,
@@ -107,9 +106,9 @@ pub struct SetOptions {
     /// The MAC address of the card that each node boots from, with commas between them
     #[arg(long)]
     mac: Option<List<Mac>>,
-    /// The IPv4 address that each card gets, such as 10.77.0.101 or '10.77.0.[101-104]'
+    /// The address that each card gets, such as 10.77.0.101 or '10.77.0.[101-104]'
     #[arg(long)]
-    address: Option<List<Ipv4Addr>>,
+    address: Option<List<IpAddr>>,
     /// Its group
     #[arg(long)]
     group: Option<Label>,
@@ -125,17 +124,8 @@ pub struct SetOptions {
 
 /// Stores a change. A terminal shows the progress of a long one.
 fn store(change: Change<'_>) -> Result<usize> {
-    let (mut next, mut is_shown) = (Instant::now() + Duration::from_secs(1), false);
-    let stored = change.commit_with_progress(|done, total| {
-        if Instant::now() >= next && std::io::stderr().is_terminal() {
-            eprint!("\r{done} of {total} nodes");
-            (next, is_shown) = (Instant::now() + Duration::from_millis(200), true);
-        }
-    });
-    if is_shown {
-        eprint!("\r\x1b[K");
-    }
-    stored
+    let line = ProgressLine::new("storing");
+    change.commit_with_progress(|done, total| line.show_text(|| format!("{done} of {total} nodes")))
 }
 
 /// Stores a change, and warns of nodes that cannot boot. An error would prevent adding nodes before their boot server.
@@ -322,6 +312,8 @@ impl Row {
             }
             (None, None) => ("down", node.wipe.then(|| "foreign data will be erased".to_owned())),
         };
+        let note =
+            note.or(nodes::hold::is_in_maintenance(site, &node.name)?.then(|| "in maintenance".to_owned()));
         Ok(Row { node, state, assigned_image, running_image, note })
     }
 }

@@ -9,6 +9,7 @@ pub mod shutdown;
 pub mod storage;
 mod unknown;
 pub mod user;
+mod work;
 
 use std::str::FromStr;
 

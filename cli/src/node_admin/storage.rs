@@ -17,8 +17,9 @@ use wire::meta::{ClusterReply, ClusterRequest, ServerInfo};
 use wire::net::pki::random_id;
 use wire::net::{Credential, Role};
 
-use crate::admin::{servers, status};
+use crate::admin::servers;
 use crate::connect::connection::{self, Admin};
+use crate::verdict;
 
 /// A node must join within this time of its network boot.
 const TOKEN_LIFE_S: u32 = 3600;
@@ -134,8 +135,12 @@ impl Storage for Connection {
             };
             let in_use = map.bricks.keys().copied().filter(|brick| map.chains_of(*brick).next().is_some());
             try_join_all(in_use.map(ping)).await?;
-            let word = status::health::judge(&self.admin.status().await?).condition.name();
-            ensure!(word == "healthy", "the filesystem is {word}; `brickyard status` says more");
+            let condition = verdict::of_filesystem(&self.admin.status().await?).of_copies();
+            ensure!(
+                condition == health::Condition::Healthy,
+                "the filesystem is {}; `brickyard status` says more",
+                condition.name()
+            );
             Ok(())
         })
     }

@@ -4,13 +4,14 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 use nodes::users::local::Hosts;
 use nodes::users::{self, Account, Request};
 use nodes::values::{AccountName, FullName, Shell};
 use nodes::{Site, presence};
 
+use super::work::Work;
 use super::{own_host, site};
 use crate::connect::control_directory::ControlOptions;
 use crate::term::show::{Table, plain};
@@ -38,8 +39,19 @@ enum Command {
     Check,
     /// Show the users, and their clashes with the local users of the hosts
     List,
+    /// Keep a user from logging in on any node; sessions, jobs and VMs go on
+    Lock { name: AccountName },
+    /// Let a locked user log in again
+    Unlock { name: AccountName },
     /// Remove a user's account from all nodes; the home stays
-    Remove { name: AccountName },
+    ///
+    /// It refuses while the user has jobs, running VMs or services, and names them.
+    Remove {
+        name: AccountName,
+        /// Delete the user's jobs, and stop the user's VMs and services; the disks of the VMs stay
+        #[arg(long)]
+        end_work: bool,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -51,6 +63,9 @@ struct AddOptions {
     /// The primary group and the access list; both are created if they are new [default: users]
     #[arg(long)]
     group: Option<AccountName>,
+    /// The further groups and access lists, with commas between them; or none. New ones are created
+    #[arg(long, value_name = "GROUP,...", value_delimiter = ',')]
+    groups: Option<Vec<AccountName>>,
     /// The person's name
     #[arg(long, value_name = "TEXT")]
     full_name: Option<FullName>,
@@ -67,11 +82,12 @@ struct AddOptions {
 
 fn add(
     site: &Site,
-    AddOptions { name, uid, group, full_name, shell, quota, ssh_key }: AddOptions,
+    AddOptions { name, uid, group, groups, full_name, shell, quota, ssh_key }: AddOptions,
 ) -> Result<Account> {
     let keys = ssh_key.iter().map(|file| users::read_keys(file)).collect::<Result<Vec<_>>>()?.concat();
     let was_removed = Account::load(site, &name)?.is_some_and(|old| old.removed);
-    let account = users::add(site, &Request { name, uid, group, full_name, shell, keys })?;
+    let further_groups = groups.map(|all| all.into_iter().filter(|group| &**group != "none").collect());
+    let account = users::add(site, &Request { name, uid, group, further_groups, full_name, shell, keys })?;
     if was_removed {
         eprintln!(
             "brickyard: warning: {} was removed earlier, and has the same uid, files and SSH keys again",
@@ -90,7 +106,7 @@ fn add(
             user: None,
             each_user: false,
         };
-        quota::run(quota::Command::Set(limit)).context("the user is added, but the quota is not set")?;
+        _ = quota::run(quota::Command::Set(limit)).context("the user is added, but the quota is not set")?;
     }
     Ok(account)
 }
@@ -135,10 +151,13 @@ fn await_daemon(site: &Site, account: &Account) -> Result<()> {
 fn print_table(accounts: &[Account]) {
     let mut table = Table::new(&["user", ">uid", "group", "account", "shell", "name"]);
     for account in accounts {
-        let (source, shell) =
-            if account.external { ("directory", "-") } else { ("cluster", &*account.shell) };
+        let own = if account.locked { "locked" } else { "cluster" };
+        let (source, shell) = if account.external { ("directory", "-") } else { (own, &*account.shell) };
+        let groups = Vec::from_iter(
+            [&account.group].into_iter().chain(account.further_groups.keys()).map(|name| &**name),
+        );
         let (uid, name) = (account.uid.to_string(), account.full_name.as_deref().unwrap_or_default());
-        table.row([&*account.name, &uid, &account.group, source, shell, name].map(plain));
+        table.row([&*account.name, &uid, &groups.join(","), source, shell, name].map(plain));
     }
     print!("{table}");
 }
@@ -159,9 +178,27 @@ pub fn run(Options { command, control }: Options) -> Result<ExitCode> {
             control.print(&accounts, |accounts| print_table(accounts))?;
             warn_of_clashes(&site, &all)?;
         }
-        Command::Remove { name } => control.print(&users::remove(&site, &name)?, |account| {
-            println!("{name}: removed; {} stays", account.home(&site).display());
-        })?,
+        Command::Lock { name } => {
+            control.print(&users::set_locked(&site, &name, true)?, |_| println!("{name}: locked"))?
+        }
+        Command::Unlock { name } => {
+            control.print(&users::set_locked(&site, &name, false)?, |_| println!("{name}: unlocked"))?
+        }
+        Command::Remove { name, end_work } => {
+            let work = Work::of(site.root(), &users::get(&site, &name)?)?;
+            if end_work {
+                work.end(site.root())?;
+            } else if let Some(active) = work.active() {
+                bail!(
+                    "{name} still has {}: --end-work ends that, and `brickyard user lock {name}` only keeps the user out",
+                    plain(&active)
+                );
+            }
+            control.print(&users::remove(&site, &name)?, |account| {
+                println!("{name}: removed; {} stays", account.home(&site).display());
+                work.report(&name);
+            })?
+        }
     }
     Ok(ExitCode::SUCCESS)
 }

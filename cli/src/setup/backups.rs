@@ -4,6 +4,8 @@
 //! 2. A child process writes the backup, so that a data disk that hangs meanwhile does not keep the server from stopping.
 //! 3. [`BACKUP_STAMP`] is empty until the first backup, and then names the last one's directory. The agent reports its
 //!    age (`tests`: `backups_are_bounded_and_a_late_one_is_reported`).
+//! 4. A backup has the cluster's private key. A disk gets one only while its brick is in service, and loses its backups
+//!    when the brick is removed.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
@@ -13,14 +15,16 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use monitor::catalog::BACKUP_STAMP;
 use wire::id::ClusterId;
+use wire::net::Credential;
 
-use super::present::{self, NAMESPACE_DIR};
+use super::present::{self, NAMESPACE_DIR, SERVER_CREDENTIAL};
 use super::step;
+use crate::connect::connection::{self, Admin};
 use crate::dirs;
 use crate::term::errors::one_line;
 
 /// The directory of the backups, in that of a brick.
-const BACKUPS: &str = "namespace-backups";
+pub(super) const DIR: &str = "namespace-backups";
 const KEEP: &str = "3";
 const PERIOD: Duration = Duration::from_secs(3600);
 /// The pause between two looks for a due backup, or for a first disk.
@@ -61,12 +65,24 @@ fn back_up(cluster: ClusterId) -> Result<()> {
     let device = |dir: &Path| dir.metadata().ok().map(|meta| meta.dev());
     let mut disks: Vec<PathBuf> = present::data_dirs()?;
     disks.retain(|dir| brick_server::identify(dir).is_ok_and(|brick| brick.cluster == cluster));
+    if !disks.is_empty() {
+        let credential = Credential::load(Path::new(SERVER_CREDENTIAL))?;
+        // Without a leader there is nothing to back up, and the stamp's age is reported.
+        let Ok(map) = connection::runtime()?.block_on(async { Admin::new(&credential, None)?.map().await })
+        else {
+            return Ok(());
+        };
+        let is_in_service = |own: store::dir::Identity| {
+            map.bricks.get(&own.brick).is_some_and(|known| known.store == own.store)
+        };
+        disks.retain(|dir| brick_server::identify(dir).is_ok_and(is_in_service));
+    }
     disks.sort_by_key(|dir| device(dir) == device(Path::new(NAMESPACE_DIR)));
     let mut failures = Vec::new();
     for disk in disks {
         // A first backup that never succeeds is reported by the age of the empty stamp.
         File::options().append(true).create(true).open(BACKUP_STAMP).context(BACKUP_STAMP)?;
-        let dest = disk.join(BACKUPS);
+        let dest = disk.join(DIR);
         match write(&dest) {
             Ok(()) => {
                 return dirs::publish(Path::new(BACKUP_STAMP), format!("{}\n", dest.display()).as_bytes());
@@ -75,6 +91,18 @@ fn back_up(cluster: ClusterId) -> Result<()> {
         }
     }
     ensure!(failures.is_empty(), "{}", failures.join("; "));
+    Ok(())
+}
+
+/// Deletes the backups in the directory of a brick.
+///
+/// # Errors
+/// They cannot be deleted.
+pub fn delete(disk: &Path) -> Result<()> {
+    let dir = disk.join(DIR);
+    if dir.exists() {
+        fs::remove_dir_all(&dir).with_context(|| format!("cannot delete {}", dir.display()))?;
+    }
     Ok(())
 }
 

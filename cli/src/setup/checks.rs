@@ -10,6 +10,7 @@ use files::names;
 use wire::meta::MAX_CLOCK_STEP;
 use wire::net::{Endpoint, check_listen};
 
+use super::present::Present;
 use super::{disk, fstab};
 use crate::dirs;
 use crate::term::errors::one_line;
@@ -27,7 +28,7 @@ impl Problems {
         result.map_err(|error| self.0.push(one_line(&error))).ok()
     }
 
-    fn require(&mut self, holds: bool, problem: &str) {
+    pub fn require(&mut self, holds: bool, problem: &str) {
         self.0.extend((!holds).then(|| problem.to_owned()));
     }
 
@@ -75,33 +76,48 @@ pub fn name_is_free(name: &str, members: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// The address at which the other hosts reach this one.
-pub fn address(given: Option<IpAddr>, servers: &[SocketAddr]) -> Result<IpAddr> {
-    let own = nodes::network::addresses()?;
+/// The address at which the other hosts reach this one: the given one, that of the last run, or the obvious one.
+pub fn address(given: Option<IpAddr>, present: Option<&Present>, servers: &[SocketAddr]) -> Result<IpAddr> {
+    let mut cards = nodes::network::cards()?;
+    let is_own = |address: &IpAddr| cards.iter().any(|card| card.address == *address);
     if let Some(given) = given {
         ensure!(
             is_reachable(given),
             "other hosts cannot reach {given}: give --address an address of their network"
         );
-        let is_own = match given {
-            IpAddr::V4(given) => own.iter().any(|(_, net)| net.addr() == given),
-            IpAddr::V6(_) => UdpSocket::bind((given, 0)).is_ok(),
-        };
-        ensure!(is_own, "this host has no address {given}: give --address one that `ip address` shows");
+        ensure!(
+            is_own(&given),
+            "this host has no address {given}: give --address one that `ip address` shows"
+        );
         return Ok(given);
     }
-    if let Some(routed) = servers.iter().filter_map(source_towards).find(|source| is_reachable(*source)) {
+    // An interrupted move has changed the namespace server first.
+    let of_server = present.and_then(|present| present.namespace.as_ref()).map(|server| server.listen.ip());
+    if let Some(earlier) = of_server.into_iter().chain(present.and_then(Present::address)).find(is_own) {
+        return Ok(earlier);
+    }
+    cards.retain(|card| !LOCAL_BRIDGES.iter().any(|name| card.name.starts_with(name)));
+    // After a move, the default route may lead to the former subnet through another interface.
+    let mac = present.and_then(|present| present.host.as_ref()?.mac.as_ref());
+    if mac.is_some() && cards.iter().any(|card| card.mac.as_ref() == mac && is_reachable(card.address)) {
+        cards.retain(|card| card.mac.as_ref() == mac);
+    } else if let Some(routed) =
+        servers.iter().filter_map(source_towards).find(|source| is_reachable(*source))
+    {
         return Ok(routed);
     }
-    let cards = own.iter().filter(|(card, _)| !LOCAL_BRIDGES.iter().any(|name| card.starts_with(name)));
-    only_candidate(cards.map(|(_, net)| net.addr().into()).collect())
+    only_candidate(cards.iter().map(|card| card.address).collect())
 }
 
+/// IPv6 counts only on a host without IPv4.
 fn only_candidate(mut addresses: Vec<IpAddr>) -> Result<IpAddr> {
     addresses.retain(|address| is_reachable(*address));
+    if addresses.iter().any(IpAddr::is_ipv4) {
+        addresses.retain(IpAddr::is_ipv4);
+    }
     match addresses[..] {
         [only] => Ok(only),
-        [] => bail!("this host has no IPv4 address that others can reach: configure one, or give --address"),
+        [] => bail!("this host has no address that others can reach: configure one"),
         _ => bail!("this host has several addresses: give --address one of {addresses:?}"),
     }
 }
@@ -258,11 +274,17 @@ mod tests {
         let parse = |list: &str| list.split(' ').map(|text| text.parse().unwrap()).collect::<Vec<IpAddr>>();
         let unusable = "127.0.1.1 ::1 ::ffff:127.0.0.1 0.0.0.0 169.254.3.4 fe80::1 224.0.0.1";
         for given in parse(unusable) {
-            assert!(address(Some(given), &[]).unwrap_err().to_string().contains("cannot reach"), "{given}");
+            assert!(
+                address(Some(given), None, &[]).unwrap_err().to_string().contains("cannot reach"),
+                "{given}"
+            );
         }
-        assert!(address(Some(parse("203.0.113.9")[0]), &[]).unwrap_err().to_string().contains("no address"));
+        assert!(
+            address(Some(parse("203.0.113.9")[0]), None, &[]).unwrap_err().to_string().contains("no address")
+        );
         assert!(only_candidate(parse(unusable)).is_err());
-        assert_eq!(only_candidate(parse("127.0.0.1 10.0.0.1")).unwrap().to_string(), "10.0.0.1");
+        assert_eq!(only_candidate(parse("127.0.0.1 fd00::1 10.0.0.1")).unwrap().to_string(), "10.0.0.1");
+        assert_eq!(only_candidate(parse("127.0.0.1 fe80::1 fd00::1")).unwrap().to_string(), "fd00::1");
         let error = only_candidate(parse("10.0.0.1 10.1.0.1")).unwrap_err().to_string();
         assert!(error.contains("10.0.0.1, 10.1.0.1"), "{error}");
     }

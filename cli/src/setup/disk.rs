@@ -8,7 +8,9 @@
 //!
 //! The line also gives a disk the same name in the next run.
 
+pub mod content;
 mod device;
+mod luks;
 #[cfg(test)]
 mod tests;
 
@@ -17,20 +19,37 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
+use clap::Args;
+use store::dir::Identity;
 use wire::id::ClusterId;
 
 use super::checks::{Problems, are_nested, real_path};
 use super::fstab::{self, Line};
-use super::step;
+use super::present::NAMESPACE_DIR;
+use super::step::{self, Step, shell_line};
 use crate::dirs::{self, brick_dir::BrickDir};
-pub use device::Device;
+use device::Device;
 
 pub const ROOT: &str = "/srv/brickyard";
+
+/// How empty devices are formatted.
+#[derive(Debug, Clone, Copy, Default, Args)]
+pub struct Formatting {
+    /// Create a filesystem on each given device that is empty
+    #[arg(long, requires = "devices")]
+    pub format: bool,
+    /// Encrypt those devices with LUKS; their keys are in /etc/brickyard/keys
+    #[arg(long, requires = "format")]
+    pub encrypt: bool,
+    /// Also format a device that has data but no signature, such as a new cloud volume that reads as random bytes
+    #[arg(long, requires = "format")]
+    pub overwrite: bool,
+}
 
 /// The options that concern disks.
 pub struct Wanted<'a> {
     pub paths: &'a [PathBuf],
-    pub may_format: bool,
+    pub formatting: Formatting,
     /// `None` before the cluster exists.
     pub cluster: Option<ClusterId>,
     pub mount: &'a Path,
@@ -42,23 +61,116 @@ pub struct Disk {
     /// The instance of `brickyard-brick@`.
     pub name: String,
     pub dir: PathBuf,
-    pub device: Option<Device>,
-    pub line: Option<Line>,
+    device: Option<Device>,
+    line: Option<Line>,
+    /// Whether it needs a line that `/etc/fstab` does not have yet.
+    pub is_unlisted: bool,
     /// The device or directory that was given, without links.
-    source: PathBuf,
+    pub source: PathBuf,
+    /// The brick on it.
+    pub brick: Option<Identity>,
+    /// The cluster of the namespace server on it.
+    pub server: Option<ClusterId>,
+    /// Whether a dead disk may still be mounted in its place.
+    takes_over: bool,
 }
 
 impl Disk {
+    fn new(source: &Path, device: Option<Device>, line: Option<Line>, table: &[Line]) -> Disk {
+        let dir = line.as_ref().map_or(source, |line| &line.target).to_owned();
+        let content = device.as_ref().map(|device| device.content).unwrap_or_default();
+        Disk {
+            name: dir.file_name().unwrap_or_default().display().to_string(),
+            is_unlisted: line.as_ref().is_some_and(|line| !table.contains(line)),
+            source: source.to_owned(),
+            brick: content.brick,
+            server: content.server,
+            takes_over: false,
+            dir,
+            device,
+            line,
+        }
+    }
+
+    /// Checks the device of `--namespace-disk` without changing it.
+    pub fn for_namespace(path: &Path, formatting: Formatting) -> Result<Disk> {
+        let inspect = || {
+            let source = real_path(path)?;
+            let table = fstab::all()?;
+            ensure!(is_device(&source), "it is not a block device");
+            let device = Device::inspect(&source, &table, formatting)?;
+            let line =
+                Line::new(device.fstab_source(), &real_path(Path::new(NAMESPACE_DIR))?, "ext4", "noatime");
+            let is_used = |other: &Line| other.source == line.source && other.target != line.target;
+            ensure!(
+                device.content.brick.is_none() && !table.iter().any(is_used),
+                "it is a data disk: give another device"
+            );
+            let is_occupied = files::mounts::read()?.iter().any(|mount| mount.path == line.target);
+            let disk = Disk::new(&source, Some(device), Some(line), &table);
+            ensure!(!is_occupied || disk.is_mounted(), "another disk is mounted on {NAMESPACE_DIR}");
+            Ok(disk)
+        };
+        inspect().with_context(|| format!("--namespace-disk {}", path.display()))
+    }
+
+    /// The device or directory that is mounted.
+    pub fn filesystem(&self) -> PathBuf {
+        self.device.as_ref().map_or_else(|| self.source.clone(), Device::filesystem)
+    }
+
     pub fn is_mounted(&self) -> bool {
-        let Ok(source) = self.source.metadata() else { return false };
+        let Ok(source) = self.filesystem().metadata() else { return false };
         self.dir.metadata().is_ok_and(|dir| match self.device {
             Some(_) => dir.dev() == source.rdev(),
             None => is_same(&dir, &source),
         })
     }
 
+    /// Takes the mount point of a dead disk.
+    pub fn take_over(&mut self, dir: &Path) {
+        self.name = dir.file_name().unwrap_or_default().display().to_string();
+        dir.clone_into(&mut self.dir);
+        self.line.iter_mut().for_each(|line| dir.clone_into(&mut line.target));
+        self.takes_over = true;
+    }
+
+    pub fn format(&self) -> Option<Step> {
+        let device = self.device.clone()?;
+        let tested = device.clone();
+        Some(Step::call(device.format_line(), move || device.format()).unless(move || tested.is_formatted()))
+    }
+
+    /// The steps that make each boot mount it.
+    pub fn list(&self) -> Vec<Step> {
+        let opening = self.device.as_ref().and_then(Device::luks).map(|luks| luks.list());
+        opening.into_iter().chain(self.line.as_ref().map(fstab::addition)).collect()
+    }
+
+    /// The steps that format and mount it.
+    pub fn steps(&self) -> Vec<Step> {
+        let mut steps = Vec::from_iter(self.format());
+        let dir = self.dir.clone();
+        if self.takes_over {
+            let unmount = Step::command([Path::new("umount"), "--lazy".as_ref(), &self.dir]);
+            steps.push(
+                unmount.unless(move || Ok(files::mounts::read()?.iter().all(|mount| mount.path != dir))),
+            );
+        }
+        steps.push(step::make_dir(&self.dir));
+        if self.line.is_some() {
+            let mounted = self.clone();
+            let tested = self.clone();
+            let mount = Step::call(shell_line([Path::new("mount"), &self.dir]), move || mounted.mount());
+            steps.extend(self.list());
+            steps.push(Step::command(["systemctl", "daemon-reload"]));
+            steps.push(mount.unless(move || Ok(tested.is_mounted())));
+        }
+        steps
+    }
+
     /// Mounts it by its line, which must be in `/etc/fstab`.
-    pub fn mount(&self) -> Result<()> {
+    fn mount(&self) -> Result<()> {
         self.device.as_ref().map_or(Ok(()), Device::remove_claim)?;
         step::output([Path::new("mount"), &self.dir])?;
         // With `nofail`, `mount` also succeeds if it finds no device.
@@ -69,6 +181,10 @@ impl Disk {
         );
         Ok(())
     }
+}
+
+fn is_device(path: &Path) -> bool {
+    path.metadata().is_ok_and(|meta| meta.file_type().is_block_device())
 }
 
 fn is_same(one: &Metadata, other: &Metadata) -> bool {
@@ -107,30 +223,50 @@ impl Host {
     fn disk(&self, source: &Path, wanted: &Wanted<'_>, taken: &[&Path]) -> Result<Disk> {
         let mut device = None;
         let mut line = None;
-        if source.metadata().is_ok_and(|meta| meta.file_type().is_block_device()) {
-            let found = Device::inspect(source, &self.table, wanted.may_format)?;
+        let brick;
+        if is_device(source) {
+            let found = Device::inspect(source, &self.table, wanted.formatting)?;
+            let is_in_use = self
+                .table
+                .iter()
+                .any(|line| line.source == found.fstab_source() && line.target.ends_with("namespace"));
+            ensure!(
+                found.content.server.is_none() && !is_in_use,
+                "it holds a namespace server: give it with --namespace-disk"
+            );
+            brick = found.content.brick;
             line = Some(self.line(found.fstab_source(), "ext4", "noatime", taken)?);
             device = Some(found);
         } else {
-            let is_apart = !are_nested(source, &real_path(wanted.mount)?)
-                && !are_nested(source, &self.root.join("namespace"));
+            let is_apart =
+                !are_nested(source, wanted.mount) && !are_nested(source, &self.root.join("namespace"));
             ensure!(
                 is_apart,
                 "it overlaps the mount point or the namespace's directory: give another directory"
             );
-            check_content(source, wanted.cluster)?;
+            ensure!(!wanted.formatting.encrypt, "only a block device can be encrypted");
+            brick = brick_in(source)?;
             if !self.is_served_in_place(source) {
                 ensure!(source.exists(), "it does not exist: give a block device, or create the directory");
                 line = Some(self.line(source.display().to_string(), "none", "bind", taken)?);
             }
         }
-        let dir = line.as_ref().map_or(source, |line| &line.target).to_owned();
-        let name = dir.file_name().unwrap_or_default().display().to_string();
-        let disk = Disk { name, dir, device, line, source: source.to_owned() };
+        let mut disk = Disk { brick, ..Disk::new(source, device, line, &self.table) };
         if disk.is_mounted() {
-            check_content(&disk.dir, wanted.cluster)?;
+            disk.brick = brick_in(&disk.dir)?;
         } else if let Some(entry) = dirs::foreign_entry(&disk.dir, &[])? {
             bail!("it belongs on {}, where it would hide {entry:?}: move that away", disk.dir.display());
+        }
+        if let Some(brick) = disk.brick.filter(|brick| Some(brick.cluster) != wanted.cluster) {
+            let remedy = if wanted.cluster.is_none() {
+                "`brickyard join` with a token of that cluster takes it back; or "
+            } else {
+                ""
+            };
+            bail!(
+                "it holds a brick of another cluster, {}: {remedy}give an empty directory or device",
+                brick.cluster
+            );
         }
         Ok(disk)
     }
@@ -158,12 +294,9 @@ impl Host {
     }
 }
 
-fn check_content(dir: &Path, cluster: Option<ClusterId>) -> Result<()> {
+fn brick_in(dir: &Path) -> Result<Option<Identity>> {
     dirs::ensure_usable(dir)?;
-    if let Some(brick) = BrickDir::inspect(dir)?.brick.filter(|brick| Some(brick.cluster) != cluster) {
-        bail!("it holds a brick of another cluster, {}: give an empty directory or device", brick.cluster);
-    }
-    Ok(())
+    Ok(BrickDir::inspect(dir)?.brick)
 }
 
 fn distinct(disk: Disk, earlier: &[Disk]) -> Result<Disk> {

@@ -11,7 +11,9 @@ use std::net::SocketAddr;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
+
+use super::step::{Step, shell_line};
 
 const FSTAB: &str = "/etc/fstab";
 const MARK: &str = "x-brickyard";
@@ -30,14 +32,18 @@ pub struct Line {
 impl Line {
     /// The cluster's mount. A shutdown unmounts it before it stops the units `after`.
     pub fn cluster(servers: &[SocketAddr], target: &Path, options: &[String], after: &[String]) -> Line {
-        let servers: Vec<String> = servers.iter().map(SocketAddr::to_string).collect();
         let mut all = vec!["_netdev,noatime,wait=600,x-systemd.mount-timeout=11min".to_owned()];
         all.extend_from_slice(options);
         all.extend(after.iter().map(|unit| {
             let suffix = if unit.ends_with(".service") { "" } else { ".service" };
             format!("x-systemd.after={unit}{suffix}")
         }));
-        Line::new(format!("{}:/", servers.join(",")), target, "brickyard", &all.join(","))
+        Line::new(
+            format!("{}:/", crate::connect::address::list(servers)),
+            target,
+            "brickyard",
+            &all.join(","),
+        )
     }
 
     /// A line of ours.
@@ -66,15 +72,6 @@ impl Line {
 
     pub fn has_option(&self, name: &str) -> bool {
         self.options.split(',').any(|option| option == name)
-    }
-
-    pub fn is_present(&self) -> Result<bool> {
-        Ok(all()?.contains(self))
-    }
-
-    /// Adds the line, or puts it in the place of our line for the same mount point.
-    pub fn add(&self) -> Result<()> {
-        edit(Path::new(FSTAB), &self.target, Some(self))
     }
 }
 
@@ -105,9 +102,39 @@ pub fn ours() -> Result<Vec<Line>> {
     Ok(all()?.into_iter().filter(Line::is_ours).collect())
 }
 
-/// Removes our line for a mount point, if there is one.
-pub fn remove(target: &Path) -> Result<()> {
-    edit(Path::new(FSTAB), target, None)
+/// Fails if a path lies below a mount point of Brickyard that is not mounted. Files there would go to the system disk.
+///
+/// # Errors
+/// That, or the tables cannot be read.
+pub fn ensure_mounted(path: &Path) -> Result<()> {
+    let path = std::path::absolute(path)?;
+    for line in
+        all()?.iter().filter(|line| line.kind.ends_with("brickyard") && path.starts_with(&line.target))
+    {
+        let target = super::checks::real_path(&line.target)?;
+        ensure!(
+            files::mounts::read()?.iter().any(|mount| mount.is_brickyard() && mount.path == target),
+            "{0} is not mounted: run `systemctl start {0}`, or `brickyard join` if the host or its servers have changed",
+            line.target.display()
+        );
+    }
+    Ok(())
+}
+
+/// Adds a line, or puts it in the place of our line for the same mount point.
+pub fn addition(line: &Line) -> Step {
+    let shown = format!("{} >>{FSTAB}", shell_line(["printf", r"%s\n", &line.to_string()]));
+    let added = line.clone();
+    let sought = line.clone();
+    Step::call(shown, move || edit(Path::new(FSTAB), &added.target, Some(&added)))
+        .unless(move || Ok(all()?.contains(&sought)))
+}
+
+/// Removes a line of ours.
+pub fn removal(line: &Line) -> Step {
+    let target = line.target.clone();
+    let shown = shell_line(["sed", "-i", &format!(r"\| {} {} |d", target.display(), line.kind), FSTAB]);
+    Step::call(shown, move || edit(Path::new(FSTAB), &target, None))
 }
 
 fn edit(file: &Path, target: &Path, wanted: Option<&Line>) -> Result<()> {

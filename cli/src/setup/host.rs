@@ -8,24 +8,29 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail, ensure};
-use clap::Args;
+use clap::{ArgGroup, Args};
 use rustix::fs::Mode;
 
+use super::disk::{Disk, Formatting};
 use super::invitation::Invitation;
 use super::present::{ADMIN_CREDENTIAL, Present};
 use super::roles::{self, NEEDS_TOKEN, Origin};
-use super::step;
 use super::summary::{self, Storage};
+use super::{firewall, namespace_disk, standing, step};
+use crate::connect::address::addresses;
 
 /// Options of `brickyard setup`.
 #[derive(Debug, Clone, Args)]
+#[command(group(ArgGroup::new("devices").multiple(true).args(["disks", "namespace_disk"])))]
 pub struct Options {
     /// Store data on this device, or in this empty directory; repeat it for several
     #[arg(long = "disk", value_name = "DEVICE|DIR")]
     pub(super) disks: Vec<PathBuf>,
-    /// Create a filesystem on each device of --disk that is empty
-    #[arg(long, requires = "disks")]
-    pub(super) format: bool,
+    /// Keep the namespace server's state on this device, and not on the system disk
+    #[arg(long, value_name = "DEVICE")]
+    namespace_disk: Option<PathBuf>,
+    #[command(flatten)]
+    pub(super) formatting: Formatting,
     /// The IP address at which other hosts reach this one
     #[arg(long, value_name = "ADDR")]
     pub(super) address: Option<IpAddr>,
@@ -45,6 +50,9 @@ pub struct JoinOptions {
     /// File with the token
     #[arg(long, value_name = "FILE", conflicts_with = "token")]
     token_file: Option<PathBuf>,
+    /// Where namespace servers are now, if none has kept its address
+    #[arg(long, value_name = "ADDR,...")]
+    servers: Option<String>,
     #[command(flatten)]
     host: Options,
 }
@@ -93,7 +101,7 @@ pub(super) fn lock() -> Result<File> {
 /// A check or a step fails. The command can be repeated.
 pub fn setup(options: &Options) -> Result<ExitCode> {
     let _lock = lock()?;
-    let present = Present::read()?;
+    let (present, namespace_disk) = prepare(options, None)?;
     let is_first = present.namespace.as_ref().is_some_and(|identity| !identity.joined);
     if let Some(cluster) = present.cluster.filter(|_| !is_first) {
         bail!(
@@ -102,7 +110,7 @@ pub fn setup(options: &Options) -> Result<ExitCode> {
              on the directory namespace-backups of a data disk"
         );
     }
-    run(options, present, Origin { is_first: true, invitation: None })
+    run(options, present, Origin { is_first: true, invitation: None, servers: Vec::new() }, namespace_disk)
 }
 
 /// Makes this host a part of a cluster, or completes that.
@@ -111,30 +119,49 @@ pub fn setup(options: &Options) -> Result<ExitCode> {
 /// A check or a step fails, or the token is rejected. The command can be repeated.
 pub fn join(options: &JoinOptions) -> Result<ExitCode> {
     let invitation = options.invitation()?;
+    let mut servers = options.servers.as_deref().map(addresses).transpose()?.unwrap_or_default();
+    servers.extend(invitation.iter().flat_map(|given| &given.servers));
     let _lock = lock()?;
-    let present = Present::read()?;
+    let (present, namespace_disk) = prepare(&options.host, invitation.as_ref())?;
     match (present.cluster, invitation.as_ref().map(|invitation| invitation.token.cluster)) {
         (Some(own), Some(other)) if own != other => bail!(
             "this host belongs to the cluster {own}, and the token to {other}: take it out with `brickyard leave` first"
         ),
         (None, None) => bail!("{NEEDS_TOKEN}"),
-        _ => run(&options.host, present, Origin { is_first: false, invitation }),
+        _ => run(&options.host, present, Origin { is_first: false, invitation, servers }, namespace_disk),
     }
 }
 
-fn run(options: &Options, present: Present, origin: Origin) -> Result<ExitCode> {
+/// Finds out which cluster the host belongs to. A clone belongs to none, and a namespace disk may have the answer.
+fn prepare(options: &Options, invitation: Option<&Invitation>) -> Result<(Present, Option<Disk>)> {
     rustix::process::umask(Mode::from_raw_mode(0o022));
-    let plan = roles::choose(options, present, origin)?;
+    let present = standing::separate_clone(Present::read()?, invitation.is_some(), options.dry_run)?;
+    let Some(path) = &options.namespace_disk else { return Ok((present, None)) };
+    let disk = Disk::for_namespace(path, options.formatting)?;
+    let cluster = invitation.map(|given| given.token.cluster);
+    Ok((namespace_disk::take_back(&disk, present, cluster, options.dry_run)?, Some(disk)))
+}
+
+fn run(
+    options: &Options,
+    present: Present,
+    origin: Origin,
+    namespace_disk: Option<Disk>,
+) -> Result<ExitCode> {
+    let plan = roles::choose(options, present, &origin, namespace_disk)?;
+    plan.announce(options.dry_run);
     step::run(&plan.storage_steps(), options.dry_run)?;
     // A first host without a disk can mount nothing until a server has joined.
     let has_storage = !plan.is_first
-        || !plan.bricks.is_empty()
+        || !plan.bricks.all.is_empty()
         || (plan.present.namespace.is_some() && Storage::read(ADMIN_CREDENTIAL)?.hosts_with_bricks > 0);
     let mut steps = if has_storage { plan.mount_steps()? } else { Vec::new() };
     steps.push(plan.remove_token());
     step::run(&steps, options.dry_run)?;
     if !options.dry_run {
+        standing::label_credentials()?;
         summary::print(plan.is_first)?;
+        firewall::warn(plan.ports());
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -1,28 +1,28 @@
 //! `brickyard leave`: takes this host out of its cluster.
 //!
-//! 1. Every refusal comes before the first change. It deletes no data: the servers' files are moved aside.
+//! 1. Every refusal comes before the first change. The files of bricks are moved aside. A namespace server is deleted, because
+//!    it has the cluster's private key, but only when the cluster has removed it.
 //! 2. The credentials go last, because a repeated run finds the cluster and the remaining work by them.
 
-mod files;
-mod scheduler;
+pub(super) mod files;
+pub(super) mod scheduler;
 mod storage;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use wire::id::NodeId;
 use wire::meta::{ClusterRequest, CredentialRequest};
-use wire::net::{Credential, JoinKey, Role};
-use wire::status::Status;
+use wire::net::{Credential, Role};
 
 use self::storage::Storage;
-use super::present::{ADMIN_CREDENTIAL, CLIENT_CREDENTIAL, NAMESPACE_DIR, Present};
+use super::present::{ADMIN_CREDENTIAL, NAMESPACE_DIR, Present};
 use super::step::{self, Step};
-use super::{host, units};
+use super::units::{self, disable};
+use super::{host, standing};
 use crate::connect::connection::{self, Admin};
-use crate::connect::joining::HOST_KEY;
 use crate::dirs::namespace_dir;
 
 /// Options of `brickyard leave`.
@@ -52,30 +52,39 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     }
     if options.force {
         let steps = scheduler::forced_steps(&present).into_iter().chain(stop_servers(&present));
-        step::run(&Vec::from_iter(steps.chain(files::steps(&present)?)), options.dry_run)?;
+        step::run(&Vec::from_iter(steps.chain(files::steps(&present, true)?)), options.dry_run)?;
         if !options.dry_run {
             println!("this host is in no cluster now; its cluster was not told");
         }
         return Ok(ExitCode::SUCCESS);
     }
-    let admin = admin_credential(options, &present)?;
-    let own = own_credentials(&present)?;
-    let storage = read_storage(&present, &own)?;
-    let mut nodes = Vec::new();
-    if Path::new(HOST_KEY).exists() {
-        nodes.push(JoinKey::load_or_create(Path::new(HOST_KEY))?.public().node());
+    if let Some(original) = present.original()? {
+        bail!("this host is a clone of {original}, whose credentials it would revoke: add --force");
     }
+    let admin = admin_credential(options, &present)?;
+    // That of a namespace server cannot be revoked. The administrator's is revoked last.
+    let mut own = present.credentials.clone();
+    own.extend(
+        Path::new(ADMIN_CREDENTIAL)
+            .exists()
+            .then(|| Credential::load(Path::new(ADMIN_CREDENTIAL)))
+            .transpose()?,
+    );
+    let status = standing::ask(&present, &[], false)
+        .context("only `brickyard leave --force` leaves a cluster that does not answer")?;
+    let storage = status.map(|status| Storage::new(status, &present, &own));
+    let mut nodes = Vec::from_iter(standing::holder_of_host_key()?);
     nodes.extend(
         own.iter().map(Credential::identity).filter(|own| own.role != Role::Namespace).map(|own| own.node),
     );
-    nodes.retain(|node| storage.as_ref().is_some_and(|storage| !storage.is_revoked(*node)));
+    nodes.retain(|node| storage.as_ref().is_some_and(|storage| storage.may_revoke(*node)));
 
     let storage_steps = storage.map(|storage| storage.steps(admin.as_deref())).transpose()?;
     let mut steps = scheduler::steps(&present)?;
     steps.extend(storage_steps.into_iter().flatten());
     steps.extend(stop_servers(&present));
     steps.extend(admin.iter().flat_map(|admin| nodes.iter().map(|node| revoke(admin, *node))));
-    steps.extend(files::steps(&present)?);
+    steps.extend(files::steps(&present, false)?);
     step::run(&steps, options.dry_run)?;
     if !options.dry_run {
         println!("this host has left the cluster; `brickyard join` adds it again");
@@ -91,7 +100,9 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 }
 
 fn stop_servers(present: &Present) -> Vec<Step> {
-    let mut steps = Vec::from_iter(present.bricks.iter().map(|brick| disable(&units::brick(&brick.name))));
+    let missing = present.missing_disks.iter().filter_map(|line| line.target.file_name()?.to_str());
+    let names = present.bricks.iter().map(|brick| &*brick.name).chain(missing);
+    let mut steps = Vec::from_iter(names.map(|name| disable(&units::brick(name))));
     steps.push(disable(units::NAMESPACE));
     // A removed server has ended by itself, which systemd counts as a failure.
     steps.push(Step::command(["systemctl", "reset-failed", "brickyard-*"]));
@@ -108,42 +119,6 @@ fn admin_credential(options: &Options, present: &Present) -> Result<Option<Strin
         file.display()
     );
     Ok(Some(file.to_str().context("give --cred a path in UTF-8")?.to_owned()))
-}
-
-/// This host's credentials. That of a namespace server cannot be revoked. The administrator's is revoked last.
-fn own_credentials(present: &Present) -> Result<Vec<Credential>> {
-    let mut paths = vec![Path::new(NAMESPACE_DIR).join("server.cred"), CLIENT_CREDENTIAL.into()];
-    paths.extend(present.bricks.iter().map(|brick| files::brick_dir(brick).credential_file()));
-    paths.push(ADMIN_CREDENTIAL.into());
-    paths.iter().filter(|path| path.exists()).map(|path| Ok(Credential::load(path)?)).collect()
-}
-
-/// The cluster's status. `None` if the cluster has revoked all of this host's credentials.
-fn read_storage(present: &Present, own: &[Credential]) -> Result<Option<Storage>> {
-    for credential in own {
-        match connection::runtime()?.block_on(async { Admin::new(credential, None)?.status().await }) {
-            Ok(status) => return Ok(Some(Storage::new(status, present, own))),
-            Err(error) if error.downcast_ref() == Some(&Status::Revoked) => {}
-            Err(error) => {
-                return Err(
-                    error.context("only `brickyard leave --force` leaves a cluster that does not answer")
-                );
-            }
-        }
-    }
-    Ok(None)
-}
-
-/// Stops a unit, and keeps it from starting at boot.
-fn disable(unit: &str) -> Step {
-    let name = unit.to_owned();
-    Step::command(["systemctl", "disable", "--now", unit]).unless(move || Ok(!is_in_use(&name)))
-}
-
-fn is_in_use(unit: &str) -> bool {
-    ["is-enabled", "is-active"]
-        .iter()
-        .any(|question| step::output(["systemctl", question, "--quiet", unit]).is_ok())
 }
 
 fn revoke(admin: &str, node: NodeId) -> Step {

@@ -3,27 +3,30 @@
 //! 1. The namespace server comes first, so a repeated run sees from its directory that the host has that role.
 //! 2. [`TOKEN_FILE`] exists from before the first step that needs a token until the last step.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use files::layout::Layout;
 use nodes::Site;
-use nodes::inventory::Inventory;
-use nodes::values::Label;
-use wire::net::Role;
+use nodes::inventory::Role as NodeRole;
+use wire::net::{Credential, Endpoint, Role};
 
+use super::bricks::Bricks;
 use super::disk::Disk;
-use super::fstab::Line;
+use super::fstab::{self, Line};
+use super::identity::Identity;
 use super::invitation::Invitation;
-use super::present::{ADMIN_CREDENTIAL, CLIENT_CREDENTIAL, NAMESPACE_DIR, Present, TOKEN_FILE};
-use super::step::{self, Step, shell_line};
+use super::present::{ADMIN_CREDENTIAL, CLIENT_CREDENTIAL, NAMESPACE_DIR, Present, TOKEN_FILE, is_mounted};
+use super::step::{self, Step, make_dir, shell_line};
 use super::summary::Storage;
-use super::units::{self, AGENT, DASHBOARD, DEFAULT_MOUNT, MASTER, NODE};
+use super::units::{self, AGENT, DASHBOARD, MASTER, NODE};
+use super::{firewall, namespace_disk, node};
+use crate::connect::address::list;
 use crate::connect::{connection, joining};
+use crate::dirs::DEFAULT_MOUNT;
 use crate::dirs::{self, namespace_dir};
-use crate::node_admin::own_host;
 use crate::node_admin::user::check_this_host;
 
 /// The number of hosts that become namespace servers and masters.
@@ -32,18 +35,6 @@ pub const NAMESPACE_SERVERS: usize = 3;
 pub const TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
 /// As long as the mount waits for its cluster.
 const HEARTBEAT_WAIT_LIMIT: Duration = Duration::from_secs(600);
-
-/// A disk of `--disk`, with the address of its brick server.
-pub struct NewBrick {
-    pub disk: Disk,
-    pub listen: SocketAddr,
-}
-
-impl NewBrick {
-    pub fn exists(&self) -> bool {
-        brick_server::identify(&self.disk.dir).is_ok()
-    }
-}
 
 /// Where a run gets its token.
 pub enum TokenSource {
@@ -58,12 +49,15 @@ pub enum TokenSource {
 pub struct Plan {
     pub present: Present,
     pub is_first: bool,
-    pub address: IpAddr,
+    pub host: Identity,
     /// The address of its namespace server. Such a host also runs a master and a dashboard.
     pub namespace: Option<SocketAddr>,
-    /// The namespace servers, with its own.
+    pub namespace_disk: Option<Disk>,
+    /// The namespace server that it had before its system was installed again.
+    pub former_server: Option<SocketAddr>,
+    /// The namespace servers, with its own. The leader is first.
     pub servers: Vec<SocketAddr>,
-    pub bricks: Vec<NewBrick>,
+    pub bricks: Bricks,
     pub mount: String,
     pub token: TokenSource,
 }
@@ -72,29 +66,48 @@ fn exists(path: &'static str) -> impl Fn() -> Result<bool> {
     move || Ok(Path::new(path).exists())
 }
 
-fn is_mounted(dir: &Path) -> Result<bool> {
-    Ok(files::mounts::read()?.iter().any(|found| found.is_brickyard() && found.path == dir))
-}
-
-fn make_dir(dir: &Path) -> Step {
-    let owned = dir.to_owned();
-    Step::command([Path::new("mkdir"), Path::new("-p"), dir]).unless(move || Ok(owned.is_dir()))
-}
-
 fn save_token(invitation: &Invitation) -> Result<()> {
     dirs::publish(Path::new(TOKEN_FILE), format!("{invitation}\n").as_bytes())
 }
 
-fn add_to_fstab(line: &Line) -> Step {
-    let shown = format!("{} >>/etc/fstab", shell_line(["printf", r"%s\n", &line.to_string()]));
-    let added = line.clone();
-    let sought = line.clone();
-    Step::call(shown, move || added.add()).unless(move || sought.is_present())
+/// Lets `sshd` read the keys in the homes, where SELinux forbids that.
+fn allow_homes() -> Step {
+    const RULE: &str = "use_fusefs_home_dirs";
+    // A host without SELinux lacks the program, or it fails.
+    let is_allowed =
+        || Ok(!step::output(["getsebool", RULE]).is_ok_and(|state| state.trim().ends_with("off")));
+    Step::command(["setsebool", "-P", RULE, "on"]).unless(is_allowed)
 }
 
 impl Plan {
     fn server_list(&self) -> String {
-        self.servers.iter().map(SocketAddr::to_string).collect::<Vec<_>>().join(",")
+        list(&self.servers)
+    }
+
+    /// Prints what has happened to the host since the last run.
+    pub fn announce(&self, is_dry_run: bool) {
+        let Identity { name, address, .. } = &self.host;
+        let moved = self.present.address().filter(|former| former != address);
+        let findings = [
+            self.present.former_name().map(|former| format!("{former} has the name {name} now")),
+            moved.map(|former| format!("{name} has moved from {former} to {address}")),
+            self.former_server
+                .map(|former| format!("the namespace server at {former} is gone; a new one takes its place")),
+        ];
+        findings
+            .iter()
+            .flatten()
+            .chain(&self.bricks.findings)
+            .for_each(|found| step::announce(found, is_dry_run));
+        self.bricks.warnings.iter().for_each(|warning| eprintln!("brickyard: warning: {warning}"));
+    }
+
+    /// The ports on which its servers listen.
+    pub fn ports(&self) -> impl Iterator<Item = u16> {
+        self.namespace
+            .into_iter()
+            .chain(self.bricks.served().map(|brick| brick.server.listen))
+            .map(|at| at.port())
     }
 
     /// The steps up to running namespace and brick servers.
@@ -118,16 +131,23 @@ impl Plan {
                 },
             ));
         }
-        steps.extend(self.bricks.iter().flat_map(|brick| self.brick_steps(brick)));
-        // A later run keeps the number of copies that the administrator has chosen.
-        let has_peers = !self.is_first || self.present.namespace.is_some();
-        if self.namespace.is_some() && has_peers && self.is_unfinished() {
-            let is_done =
-                || Ok(Path::new(ADMIN_CREDENTIAL).exists() && !Storage::read(ADMIN_CREDENTIAL)?.lacks_copy());
+        if self.is_first {
+            // A later run keeps the number of copies that the administrator has chosen.
+            let has_bricks = || {
+                Ok(Path::new(ADMIN_CREDENTIAL).exists()
+                    && Storage::read(ADMIN_CREDENTIAL)?.hosts_with_bricks > 0)
+            };
             steps.push(
-                Step::command(["brickyard", "pool", "set", "default", "--copies", "2"]).unless(is_done),
+                Step::command(["brickyard", "pool", "set", "default", "--copies", "auto"]).unless(has_bricks),
             );
+        } else if self.namespace.is_some() && self.former_server.is_none() && self.is_unfinished() {
+            // A cluster that grows is judged anew.
+            let lacks_none = || {
+                Ok(!Path::new(ADMIN_CREDENTIAL).exists() || !Storage::read(ADMIN_CREDENTIAL)?.accepts_risk)
+            };
+            steps.push(Step::command(["brickyard", "accept", "--end", "no_redundancy"]).unless(lacks_none));
         }
+        steps.extend(self.bricks.steps(&self.servers));
         steps
     }
 
@@ -139,72 +159,67 @@ impl Plan {
         let own = listen.to_string();
         let servers = self.server_list();
         let place = ["--dir", NAMESPACE_DIR, "--listen", &own];
+        let former = self.former_server.map(|former| former.to_string());
+        let replace = Vec::from_iter(former.iter().flat_map(|former| ["--replace", former]));
         let create = match self.is_first {
             true => [&["brickyard", "init"][..], &place, &["--replicas", "1"]].concat(),
             false => [
                 &["brickyard", "namespace", "add"][..],
                 &place,
                 &["--join", &servers, "--token-file", TOKEN_FILE],
+                &replace,
             ]
             .concat(),
         };
-        let mut steps =
-            vec![Step::command(create).unless(|| Ok(namespace_dir::holds_server(Path::new(NAMESPACE_DIR))))];
-        if !self.is_first {
+        let has_server = self.present.namespace.is_some();
+        // The unit of a server that has lost its files fails and restarts without end.
+        let mut steps = Vec::from_iter(former.is_some().then(|| units::stop(units::NAMESPACE)));
+        steps.extend(self.namespace_disk.iter().flat_map(|disk| namespace_disk::steps(disk, has_server)));
+        steps
+            .push(Step::command(create).unless(|| Ok(namespace_dir::holds_server(Path::new(NAMESPACE_DIR)))));
+        if !self.is_first || has_server {
             let new_admin = ["brickyard", "credential", "new-admin", ADMIN_CREDENTIAL];
             steps.push(Step::command(new_admin).unless(exists(ADMIN_CREDENTIAL)));
         }
-        steps.push(units::enable(units::NAMESPACE).says(format!("namespace server: {listen}")));
+        let enable = firewall::enable_server(units::NAMESPACE, listen, NAMESPACE_DIR.into());
+        steps.push(enable.says(format!("namespace server: {listen}")));
         steps
     }
 
-    fn brick_steps(&self, NewBrick { disk, listen }: &NewBrick) -> Vec<Step> {
+    /// Gives the servers' new addresses to the credentials that lack the leader's. A running mount reads them there.
+    fn follow_servers(&self) -> Result<Vec<Step>> {
         let mut steps = Vec::new();
-        if let Some(device) = &disk.device {
-            let formatted = device.clone();
-            let tested = device.clone();
-            let format = Step::call(shell_line(device.format_command()), move || formatted.format());
-            steps.push(format.unless(move || tested.is_formatted()));
+        let leader = self.servers.first().copied().map(Endpoint::Tls);
+        for file in ["/etc/brickyard/admin.cred", CLIENT_CREDENTIAL]
+            .into_iter()
+            .filter(|file| Path::new(file).exists())
+        {
+            let credential = Credential::load(Path::new(file))?;
+            if Some(credential.identity().cluster) != self.present.cluster
+                || leader.is_none_or(|leader| credential.namespaces().contains(&leader))
+            {
+                continue;
+            }
+            if file == CLIENT_CREDENTIAL {
+                // The boot may have started a mount that waits for the former addresses.
+                let mount = PathBuf::from(&self.mount);
+                steps.push(units::stop(&self.mount).unless(move || is_mounted(&mount)));
+                steps.push(units::stop(DASHBOARD.unit));
+            }
+            let credential = namespace_dir::with_first(credential, &self.servers);
+            let shown = format!("# add {} to the servers in {file}", self.server_list());
+            steps.push(Step::call(shown, move || dirs::replace_credential(Path::new(file), &credential)));
         }
-        steps.push(make_dir(&disk.dir));
-        let dir = disk.dir.display().to_string();
-        if let Some(line) = &disk.line {
-            let mounted = disk.clone();
-            let tested = disk.clone();
-            steps.push(add_to_fstab(line));
-            steps.push(Step::command(["systemctl", "daemon-reload"]));
-            steps.push(
-                Step::call(shell_line(["mount", &dir]), move || mounted.mount())
-                    .unless(move || Ok(tested.is_mounted())),
-            );
-        }
-        let add = [
-            "brickyard",
-            "brick",
-            "add",
-            "--dir",
-            &dir,
-            "--listen",
-            &listen.to_string(),
-            "--join",
-            &self.server_list(),
-            "--token-file",
-            TOKEN_FILE,
-        ];
-        let tested = disk.dir.clone();
-        steps.push(Step::command(add).unless(move || Ok(brick_server::identify(&tested).is_ok())));
-        steps.push(
-            units::enable(&units::brick(&disk.name)).says(format!("brick server:     {listen}, in {dir}")),
-        );
-        steps
+        Ok(steps)
     }
 
     /// The steps that need a cluster with a brick: the mount, and the daemons that work through it.
     pub fn mount_steps(&self) -> Result<Vec<Step>> {
         let mount = PathBuf::from(&self.mount);
-        let mut steps = vec![make_dir(&mount), self.get_client_credential()];
+        let mut steps = self.follow_servers()?;
+        steps.extend([make_dir(&mount), self.get_client_credential()]);
         steps.extend((!self.is_first && self.present.mount.is_none()).then(|| self.check_users()));
-        steps.push(add_to_fstab(&self.fstab_line()));
+        steps.extend([fstab::addition(&self.fstab_line()), allow_homes()]);
         let daemons =
             if self.namespace.is_some() { &[NODE, AGENT, MASTER, DASHBOARD][..] } else { &[NODE, AGENT] };
         for daemon in daemons.iter().filter(|_| self.mount != DEFAULT_MOUNT) {
@@ -214,19 +229,18 @@ impl Plan {
         // systemd mounts it, so that the mount's process does not end with the administrator's session.
         let start = Step::command(["systemctl", "start", &self.mount]).unless(move || is_mounted(&mount));
         steps.push(start.says(format!("filesystem:       {}", self.mount)));
+        let node = self.node();
+        steps.extend(node.stop_outdated());
         if self.namespace.is_some() {
-            steps.push(units::enable(MASTER.unit));
+            steps.extend(MASTER.enable());
         }
-        match self.add_node() {
-            Ok(step) => steps.push(step),
-            Err(why) => eprintln!("brickyard: warning: `brickyard node` will not list this host: {why:#}"),
-        }
-        steps.push(units::enable(NODE.unit));
+        steps.extend(node.record());
+        steps.extend(NODE.enable());
         let roles = if self.namespace.is_some() { "master and agent" } else { "agent" };
-        steps.push(units::enable(AGENT.unit));
+        steps.extend(AGENT.enable());
         steps.push(self.await_agent().says(format!("scheduler:        {roles}")));
         if self.namespace.is_some() {
-            let tunnel = format!("ssh -L 7080:{} {}", crate::monitor::serve::ADDRESS, self.address);
+            let tunnel = format!("ssh -L 7080:{} {}", crate::monitor::serve::ADDRESS, self.host.address);
             let line = format!(
                 "dashboard:        http://{}/ (from your desk: {tunnel})",
                 crate::monitor::serve::ADDRESS
@@ -246,8 +260,7 @@ impl Plan {
             let start = Instant::now();
             while !status.exists() {
                 ensure!(
-                    start.elapsed() < HEARTBEAT_WAIT_LIMIT
-                        && step::output(["systemctl", "is-active", "--quiet", AGENT.unit]).is_ok(),
+                    start.elapsed() < HEARTBEAT_WAIT_LIMIT && units::is_active(AGENT.unit),
                     "the agent is silent: see `journalctl -u brickyard-agent`"
                 );
                 // The pauses grow, so that the polls do not slow a busy host further.
@@ -321,54 +334,32 @@ impl Plan {
         let root = if is_declined { "nobindroot" } else { "bindroot" };
         let mut options = vec![format!("cred={CLIENT_CREDENTIAL}"), root.to_owned()];
         options.extend(super::privileges::kept(self.present.mount.as_ref().map_or("", |old| &old.options)));
-        let old = self.present.bricks.iter().map(|brick| &brick.name);
-        let new = self.bricks.iter().map(|brick| &brick.disk.name);
-        let mut after: Vec<String> = old.chain(new).map(|name| units::brick(name)).collect();
+        let mut after = Vec::from_iter(self.bricks.served().map(|brick| units::brick(&brick.name)));
         after.sort();
-        after.dedup();
         if self.namespace.is_some() {
             options.push("class=ha".to_owned());
             after.push(units::NAMESPACE.to_owned());
         }
         let mut line = Line::cluster(&self.servers, Path::new(&self.mount), &options, &after);
-        // The mount learns of later servers through its credential.
-        if let Some(old) = &self.present.mount {
+        // The source stays while each of its addresses is a server's. The credential has the later servers.
+        let is_valid = |old: &&Line| {
+            let mut listed =
+                old.source.trim_end_matches(":/").split(',').filter_map(|entry| entry.parse().ok());
+            listed.all(|server: SocketAddr| self.servers.contains(&server))
+        };
+        if let Some(old) = self.present.mount.as_ref().filter(is_valid) {
             line.source.clone_from(&old.source);
         }
         line
     }
 
-    /// Lists the host for `brickyard node` and in `/etc/hosts`. It stays in `all.q`, with all its cores.
-    ///
-    /// # Errors
-    /// A node cannot have this host's name or address.
-    fn add_node(&self) -> Result<Step> {
-        let IpAddr::V4(address) = self.address else { bail!("a node needs an IPv4 address") };
-        let name: Label = own_host().parse()?;
-        let mac = nodes::network::mac_of(address)?;
-        let has_bricks = !self.bricks.is_empty() || !self.present.bricks.is_empty();
-        let (group, role) = match (self.namespace, has_bricks) {
-            (Some(_), _) => ("servers", "master"),
-            (None, true) => ("servers", "disk"),
-            (None, false) => ("workers", "compute"),
+    fn node(&self) -> node::Host {
+        let role = match (self.namespace, self.bricks.served().next()) {
+            (Some(_), _) => NodeRole::Master,
+            (None, Some(_)) => NodeRole::Disk,
+            (None, None) => NodeRole::Compute,
         };
-        let root = format!("{}/.cluster", self.mount);
-        let place = ["--mac", &mac, "--address", &address.to_string(), "--group", group, "--role", role];
-        let add = Step::command(
-            [&["brickyard", "node", "add", &name][..], &place, &["--keep-queues", "--root", &root]].concat(),
-        );
-        Ok(add.unless(move || {
-            let root = Path::new(&root);
-            let inventory =
-                if root.exists() { Inventory::load(&Site::open(root)?)? } else { Inventory::default() };
-            let Some(node) = inventory.find(&name) else { return Ok(false) };
-            ensure!(
-                node.mac == mac || node.address == address,
-                "the cluster already has a host {name}, at {}: run `brickyard leave`, rename this one with `hostnamectl \
-                 set-hostname NAME`, and join again; if the other is gone for good, run `brickyard node remove {name}`",
-                node.address
-            );
-            Ok(true)
-        }))
+        let root = Path::new(&self.mount).join(".cluster");
+        node::Host { root, before: self.present.host.clone(), now: self.host.clone(), role }
     }
 }

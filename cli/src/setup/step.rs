@@ -5,6 +5,7 @@
 
 use std::ffi::OsStr;
 use std::os::unix::process::CommandExt;
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
@@ -32,6 +33,11 @@ impl Step {
     /// Calls a function that does what the shell line `shown` does.
     pub fn call(shown: String, action: impl Fn() -> Result<()> + 'static) -> Step {
         Step { shown, action: Box::new(action), is_done: Box::new(|| Ok(false)), summary: None }
+    }
+
+    /// Does the same by another function.
+    pub fn by(self, action: impl Fn() -> Result<()> + 'static) -> Step {
+        Step { action: Box::new(action), ..self }
     }
 
     /// Skips the step if `is_done` holds at its turn. A dry run asks too, without the earlier steps' effects.
@@ -79,12 +85,24 @@ pub fn run(steps: &[Step], is_dry_run: bool) -> Result<()> {
     Ok(())
 }
 
+pub fn make_dir(dir: &Path) -> Step {
+    let owned = dir.to_owned();
+    Step::command([Path::new("mkdir"), Path::new("-p"), dir]).unless(move || Ok(owned.is_dir()))
+}
+
+/// Prints what a command has found. In a dry run it is a comment.
+pub fn announce(finding: &str, is_dry_run: bool) {
+    let finding = crate::term::show::plain(finding);
+    println!("{}found:            {finding}", if is_dry_run { "# " } else { "" });
+}
+
 /// The words as a line for a shell.
 pub fn shell_line<S: AsRef<OsStr>>(words: impl IntoIterator<Item = S>) -> String {
+    // Lists and settings are easier to read without the quotes that `quote` gives them.
     let is_plain = |char: char| char.is_ascii_alphanumeric() || "/._+-:,=@".contains(char);
     let quote = |word: S| match word.as_ref().to_string_lossy() {
         word if !word.is_empty() && word.chars().all(is_plain) => word.into_owned(),
-        word => vm::quote(&word),
+        word => files::shell::quote(&word),
     };
     words.into_iter().map(quote).collect::<Vec<_>>().join(" ")
 }

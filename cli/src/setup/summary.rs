@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
@@ -9,8 +10,11 @@ use super::invitation::Invitation;
 use super::plan::{NAMESPACE_SERVERS, TOKEN_LIFETIME};
 use super::present::{ADMIN_CREDENTIAL, CLIENT_CREDENTIAL};
 use crate::connect::connection::{self, Admin};
-use crate::connect::quorum;
 use crate::term::show::counted;
+
+/// The longest wait for the leader to notice the second disk.
+const SECOND_COPY_WAIT_LIMIT: Duration = Duration::from_secs(10);
+const POLL_PERIOD: Duration = Duration::from_millis(200);
 
 /// The cluster's redundancy.
 pub struct Storage {
@@ -20,6 +24,10 @@ pub struct Storage {
     pub hosts_with_bricks: usize,
     /// Of the pool `default`.
     copies: u8,
+    /// Whether that pool is about to get its second copy, or will with another disk.
+    awaits_second_disk: bool,
+    /// Whether the administrator has accepted a lack of redundancy.
+    pub accepts_risk: bool,
 }
 
 impl Storage {
@@ -31,35 +39,52 @@ impl Storage {
         let hosts: BTreeSet<_> = status.map.bricks.values().map(|brick| &brick.host).collect();
         Ok(Storage {
             namespace_servers: status.servers.len(),
-            notes: quorum::notes(&status.servers),
+            notes: health::servers::notes(&status.servers),
             hosts_with_bricks: hosts.len(),
             copies: status.map.replicas,
+            awaits_second_disk: *status.desired.awaits_second_disk,
+            accepts_risk: status
+                .desired
+                .accepted
+                .iter()
+                .any(|finding| finding.starts_with(<&str>::from(health::Kind::NoRedundancy))),
         })
     }
 
-    /// Whether the data has one copy, and another host could hold a second.
-    pub fn lacks_copy(&self) -> bool {
-        self.copies == 1 && self.hosts_with_bricks > 1
+    /// Prints it, with what is wrong with the namespace servers.
+    pub fn print(&self) {
+        println!(
+            "\nThe cluster has {}, and keeps {} of the data on {}.",
+            counted(self.namespace_servers, "namespace server", "namespace servers"),
+            counted(self.copies, "copy", "copies"),
+            counted(self.hosts_with_bricks, "host", "hosts"),
+        );
+        if self.awaits_second_disk {
+            println!("The data gets a second copy as soon as the cluster has a second disk.");
+        } else if self.copies == 1 && self.hosts_with_bricks > 1 {
+            println!(
+                "For a second copy, run on a host with a namespace server: brickyard pool set default --copies 2"
+            );
+        }
+        self.notes.iter().for_each(|note| println!("Warning: {note}"));
     }
 }
 
 /// Prints the state of the cluster. The first host also prints a token while servers are missing.
 pub fn print(is_first: bool) -> Result<()> {
     let can_administer = Path::new(ADMIN_CREDENTIAL).exists();
-    let storage = Storage::read(if can_administer { ADMIN_CREDENTIAL } else { CLIENT_CREDENTIAL })?;
-    println!(
-        "\nThe cluster has {}, and keeps {} of the data on {}.",
-        counted(storage.namespace_servers, "namespace server", "namespace servers"),
-        counted(storage.copies, "copy", "copies"),
-        counted(storage.hosts_with_bricks, "host", "hosts"),
-    );
-    if storage.lacks_copy() {
-        println!(
-            "For a second copy, run on a host with a namespace server: brickyard pool set default --copies 2"
-        );
+    let read = || Storage::read(if can_administer { ADMIN_CREDENTIAL } else { CLIENT_CREDENTIAL });
+    let mut storage = read()?;
+    let start = Instant::now();
+    while storage.awaits_second_disk
+        && storage.hosts_with_bricks > 1
+        && start.elapsed() < SECOND_COPY_WAIT_LIMIT
+    {
+        std::thread::sleep(POLL_PERIOD);
+        storage = read()?;
     }
+    storage.print();
     let missing = NAMESPACE_SERVERS.saturating_sub(storage.namespace_servers);
-    storage.notes.iter().for_each(|note| println!("Warning: {note}"));
     if missing == 0 && storage.copies > 1 && storage.notes.is_empty() {
         println!("It survives the loss of one host once `brickyard status` on a server says healthy.");
     }

@@ -6,8 +6,8 @@ use anyhow::{Context, Result};
 
 use super::step::{self, Step, shell_line};
 
-/// The mount point that the units name.
-pub const DEFAULT_MOUNT: &str = "/mnt/brickyard";
+use crate::dirs::DEFAULT_MOUNT;
+
 pub const NAMESPACE: &str = "brickyard-namespace.service";
 
 /// A unit whose command names the control directory.
@@ -32,15 +32,50 @@ pub fn brick(name: &str) -> String {
     format!("brickyard-brick@{name}.service")
 }
 
+pub fn is_active(unit: &str) -> bool {
+    step::output(["systemctl", "is-active", "--quiet", unit]).is_ok()
+}
+
+pub fn is_enabled(unit: &str) -> bool {
+    step::output(["systemctl", "is-enabled", "--quiet", unit]).is_ok()
+}
+
+pub fn is_in_use(unit: &str) -> bool {
+    is_enabled(unit) || is_active(unit)
+}
+
 /// Enables a unit, and waits until it is ready.
 pub fn enable(unit: &str) -> Step {
+    enable_with(unit, &[])
+}
+
+pub fn enable_with(unit: &str, options: &[&str]) -> Step {
     let name = unit.to_owned();
-    let holds = move |question| step::output(["systemctl", question, "--quiet", &name]).is_ok();
-    Step::command(["systemctl", "enable", "--now", unit])
-        .unless(move || Ok(holds("is-enabled") && holds("is-active")))
+    Step::command([&["systemctl", "enable", "--now"], options, &[unit]].concat())
+        .unless(move || Ok(is_enabled(&name) && is_active(&name)))
+}
+
+/// Stops a unit, and keeps it from starting at boot.
+pub fn disable(unit: &str) -> Step {
+    let name = unit.to_owned();
+    Step::command(["systemctl", "disable", "--now", unit]).unless(move || Ok(!is_in_use(&name)))
+}
+
+pub fn start_in_background(unit: &str) -> Step {
+    Step::command(["systemctl", "start", "--no-block", unit])
+}
+
+pub fn stop(unit: &str) -> Step {
+    Step::command(["systemctl", "stop", unit])
 }
 
 impl Daemon {
+    /// Enables it, and waits until it is ready. A start that has begun without the mount would fail, so that is ended first.
+    pub fn enable(&self) -> [Step; 2] {
+        let unit = self.unit;
+        [stop(unit).unless(move || Ok(is_active(unit) || !is_enabled(unit))), enable(unit)]
+    }
+
     /// Writes a drop-in with the unit's command for another mount point.
     pub fn use_mount(&self, mount: &str) -> Result<Step> {
         let dir = PathBuf::from(format!("/etc/systemd/system/{}.d", self.unit));

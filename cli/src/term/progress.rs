@@ -1,86 +1,43 @@
 //! Progress in bytes: the amount done, the rate and the time left.
 
-use std::io::IsTerminal;
 use std::time::Duration;
 
 use files::units;
+pub use health::bricks::Progress;
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
 use tokio::time::Instant;
 
-/// No rate is shown before this much time has elapsed.
-const MIN_ELAPSED: Duration = Duration::from_secs(1);
-
-/// A sample of a running task's progress.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Progress {
-    /// The size of the task, in bytes.
-    pub total: u64,
-    /// The bytes done; at most `total`.
-    pub done: u64,
-    /// The time since the task began.
-    pub elapsed: Duration,
-}
-
-impl Progress {
-    /// The average rate in bytes per second, once it is meaningful.
-    pub fn rate(&self) -> Option<u64> {
-        let ms = self.elapsed.as_millis();
-        let rate = (u128::from(self.done) * 1000).checked_div(ms)?;
-        (self.elapsed >= MIN_ELAPSED && rate > 0).then(|| u64::try_from(rate).unwrap_or(u64::MAX))
-    }
-
-    /// The time left at the average rate.
-    pub fn left(&self) -> Option<Duration> {
-        self.rate()?;
-        let rest = u128::from(self.total.saturating_sub(self.done));
-        let ms = (self.elapsed.as_millis() * rest).checked_div(u128::from(self.done))?;
-        Some(Duration::from_secs(u64::try_from(ms.div_ceil(1000)).unwrap_or(u64::MAX)))
-    }
-}
-
-impl std::fmt::Display for Progress {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} of {}", units::size(self.done), units::size(self.total))?;
-        if let Some((rate, left)) = self.rate().zip(self.left()) {
-            write!(f, ", {}/s, {} left", units::size(rate), units::duration(left.as_secs()))?;
-        }
-        Ok(())
-    }
-}
-
-/// A line on the terminal with what a step has done. It disappears when this is dropped.
+/// A line on standard error with what a step has done, if that is a terminal. It disappears when this is dropped.
 #[derive(Debug)]
 pub struct ProgressLine {
     step: &'static str,
-    next: Instant,
-    is_shown: bool,
+    begun: Instant,
+    bar: ProgressBar,
 }
 
 impl ProgressLine {
-    const INTERVAL: Duration = Duration::from_millis(500);
+    /// A step that ends within this time shows no line.
+    const QUIET_FOR: Duration = Duration::from_millis(500);
+    const DRAWS_PER_SECOND: u8 = 4;
 
     /// It shows nothing yet.
     pub fn new(step: &'static str) -> Self {
-        Self { step, next: Instant::now() + Self::INTERVAL, is_shown: false }
+        let bar =
+            ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr_with_hz(Self::DRAWS_PER_SECOND));
+        let style =
+            ProgressStyle::with_template("{wide_msg}").unwrap_or_else(|_| ProgressStyle::default_spinner());
+        Self { step, begun: Instant::now(), bar: bar.with_style(style).with_finish(ProgressFinish::AndClear) }
     }
 
-    /// Shows the bytes done, at most twice a second.
-    pub fn show(&mut self, bytes: u64) {
+    /// Shows the bytes done.
+    pub fn show(&self, bytes: u64) {
         self.show_text(|| units::size(bytes));
     }
 
-    /// The same with any text.
-    pub fn show_text(&mut self, text: impl FnOnce() -> String) {
-        if Instant::now() >= self.next && std::io::stderr().is_terminal() {
-            eprint!("\r{}: {}\x1b[K", self.step, text());
-            (self.next, self.is_shown) = (Instant::now() + Self::INTERVAL, true);
-        }
-    }
-}
-
-impl Drop for ProgressLine {
-    fn drop(&mut self) {
-        if self.is_shown {
-            eprint!("\r\x1b[K");
+    /// Shows a text after the name of the step.
+    pub fn show_text(&self, text: impl FnOnce() -> String) {
+        if !self.bar.is_hidden() && self.begun.elapsed() >= Self::QUIET_FOR {
+            self.bar.set_message(format!("{}: {}", self.step, text()));
         }
     }
 }

@@ -92,7 +92,7 @@ impl Entry {
         self.kind != Kind::Down && self.version < Some(PROTOCOL_VERSION)
     }
 
-    /// A clause such as `brick 3 on disk1 runs 0.2.0, protocol 3`.
+    /// A clause such as `brick 3 on disk1 runs 0.4.0, protocol 5`.
     pub fn with_version(&self) -> String {
         let verb = match (self.version, self.kind) {
             (None, _) => return format!("{} has not reported its version", self.name),

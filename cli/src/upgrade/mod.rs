@@ -5,7 +5,6 @@ mod listing;
 mod mount;
 mod run;
 mod status;
-mod too_old;
 mod versions;
 
 use std::process::ExitCode;

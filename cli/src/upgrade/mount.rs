@@ -40,12 +40,7 @@ pub struct Options {
 /// The path is no mount of the caller's, or the handover has failed.
 pub fn run(options: &Options) -> Result<ExitCode> {
     let mountpoint = options.mountpoint.display();
-    let Some(report) = ask(options)? else {
-        return Ok(unsupported(&anyhow!(
-            "{mountpoint} runs Brickyard 0.2.0 or older, which cannot hand over; end the programs that use it, unmount it, \
-             and mount it again"
-        )));
-    };
+    let report = ask(options)?;
     if options.json {
         println!("{}", serde_json::to_string(&report)?);
     }
@@ -72,7 +67,7 @@ fn unsupported(error: &anyhow::Error) -> ExitCode {
     ExitCode::from(EXIT_UNSUPPORTED)
 }
 
-fn ask(Options { mountpoint, check, .. }: &Options) -> Result<Option<Report>> {
+fn ask(Options { mountpoint, check, .. }: &Options) -> Result<Report> {
     let report = if *check { handover::inspect(mountpoint) } else { request_with_note(mountpoint) };
     let advised = report.map_err(|error| match error.kind() {
         ErrorKind::PermissionDenied => anyhow!("only root and the user who mounted it may do that"),
@@ -84,7 +79,7 @@ fn ask(Options { mountpoint, check, .. }: &Options) -> Result<Option<Report>> {
     advised.with_context(|| format!("cannot upgrade {}", mountpoint.display()))
 }
 
-fn request_with_note(mountpoint: &Path) -> std::io::Result<Option<Report>> {
+fn request_with_note(mountpoint: &Path) -> std::io::Result<Report> {
     let (running, ended) = mpsc::channel::<()>();
     std::thread::scope(|scope| {
         scope.spawn(move || {

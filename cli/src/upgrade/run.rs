@@ -13,7 +13,7 @@ use nodes::{Site, agents, inventory};
 use wire::version::PROTOCOL_VERSION;
 
 use super::listing::{Entry, Kind, Listing};
-use super::{finalize, too_old, versions};
+use super::{finalize, versions};
 use crate::connect::control_directory::ControlOptions;
 use crate::node_admin::running::print_step;
 use crate::node_admin::storage::StorageOptions;
@@ -51,8 +51,7 @@ pub fn run(options: &Options) -> Result<()> {
     require_nodes(&managed)?;
     let nodes = agents::select(&site, &managed, &options.nodes)?;
     let cluster = options.storage.connect()?;
-    too_old::check_version(cluster.with_admin(async |admin| admin.map().await.map(|map| map.version()))?)?;
-    too_old::check_runs(site.root())?;
+    cluster.with_admin(async |admin| admin.map().await)?.check_version()?;
     let how = upgrade::Options {
         parallel: options.parallel.into(),
         step_limit: options.timeout,

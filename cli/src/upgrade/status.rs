@@ -4,10 +4,10 @@ use anyhow::Result;
 use clap::Args;
 use serde_json::{Value, json};
 use wire::meta::Versions;
-use wire::version::PROTOCOL_VERSION;
+use wire::version::{OLDEST_VERSION, PROTOCOL_VERSION, TooOld};
 
 use super::listing::{Entry, Kind, Listing, RootOption};
-use super::{too_old, versions};
+use super::versions;
 use crate::connect::connection::{Admin, ClusterOptions};
 use crate::term::show::{Table, counted};
 
@@ -25,9 +25,6 @@ pub async fn run(options: &Options) -> Result<()> {
     let admin = Admin::of(&options.cluster)?;
     let versions = versions::fetch(&admin).await?;
     let listing = Listing::complete(&admin, &versions, options.control.root.as_deref()).await?;
-    if let Some(Err(obstacle)) = listing.root.as_deref().map(too_old::check_runs) {
-        eprintln!("brickyard: {obstacle}");
-    }
     if options.cluster.json {
         let (images, processes): (Vec<_>, Vec<_>) =
             listing.entries.iter().partition(|entry| entry.kind == Kind::Image);
@@ -68,11 +65,8 @@ fn next_step(versions: &Versions, listing: &Listing) -> String {
     let then = if is_finalized { "." } else { ", and then run: brickyard upgrade finalize" };
     // After the finalization, only a daemon can still run an older program.
     let count = processes.iter().filter(|entry| !is_finalized || entry.kind == Kind::Daemon).count();
-    // After an offline upgrade the cluster version is low too, but no older process runs.
-    if let Err(obstacle) = too_old::check_version(listing.cluster)
-        && processes.iter().any(|entry| entry.version.is_some())
-    {
-        format!("Older programs still run, but {obstacle}.")
+    if listing.cluster < OLDEST_VERSION {
+        format!("No rolling upgrade is possible yet, because {}.", TooOld(listing.cluster))
     } else if versions::has_old_leader(versions) {
         "Upgrade the namespace servers first. The versions of mounts are known once the leader is upgraded."
             .to_owned()
@@ -101,9 +95,9 @@ mod tests {
             note_on_down(&[Entry::of_filesystem(&ProcessVersion { process, version })])
         };
         assert!(note(false, None).is_some_and(|note| note.contains("on disk2 (down)")));
-        assert!(note(false, Some(3)).is_some());
+        assert!(note(false, Some(OLDEST_VERSION)).is_some());
         assert_eq!(note(false, Some(PROTOCOL_VERSION)), None);
-        assert_eq!(note(true, Some(3)), None);
+        assert_eq!(note(true, Some(OLDEST_VERSION)), None);
     }
 
     #[test]
@@ -115,9 +109,8 @@ mod tests {
             let entries = versions.processes.iter().map(Entry::of_filesystem).collect();
             next_step(&versions, &Listing { cluster, entries, root: None })
         };
-        let previous = files::version::PREVIOUS;
+        let previous = OLDEST_VERSION;
         assert!(advice(previous, previous).starts_with("Upgrade 1 more process"));
         assert!(advice(previous - 1, previous).contains("Offline upgrade"));
-        assert!(advice(previous - 1, PROTOCOL_VERSION).ends_with("brickyard upgrade finalize"));
     }
 }

@@ -3,11 +3,9 @@
 use anyhow::{Result, bail};
 use futures_util::future::join_all;
 use wire::meta::{ClusterReply, ClusterRequest, Process, ProcessVersion, UpgradeRequest, Versions};
-use wire::net::{CallError, Endpoint, Service};
-use wire::status::Status;
+use wire::net::{Endpoint, Service};
 use wire::version::{Added, PROTOCOL_VERSION, release_of};
 
-use super::too_old::OFFLINE;
 use crate::connect::connection::Admin;
 use crate::term::show::plain;
 
@@ -27,13 +25,9 @@ pub fn has_old_leader(versions: &Versions) -> bool {
 
 /// Sends a request to the leader.
 pub async fn request(admin: &Admin, request: UpgradeRequest) -> Result<Versions> {
-    match admin.cluster(ClusterRequest::Upgrade(Added(request))).await {
-        Ok(ClusterReply::Versions(Added(versions))) => Ok(versions),
-        Ok(other) => bail!("unexpected reply from the namespace: {other:?}"),
-        Err(error) if error.downcast_ref().and_then(CallError::status) == Some(Status::Malformed) => {
-            bail!("the namespace's leader runs 0.2.0: {OFFLINE}")
-        }
-        Err(error) => Err(error),
+    match admin.cluster(ClusterRequest::Upgrade(Added(request))).await? {
+        ClusterReply::Versions(Added(versions)) => Ok(versions),
+        other => bail!("unexpected reply from the namespace: {other:?}"),
     }
 }
 
@@ -81,7 +75,7 @@ pub fn name(process: &Process) -> String {
     }
 }
 
-/// A protocol version with its release, such as `0.2.0, protocol 3`.
+/// A protocol version with its release, such as `0.4.0, protocol 5`.
 pub fn describe(version: Option<u16>) -> String {
     match version.map(|version| (version, release_of(version))) {
         Some((version, Some(release))) => format!("{release}, protocol {version}"),

@@ -27,12 +27,12 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
-use backup::Node;
 use clap::{Args, Subcommand};
 use files::units;
 use rustix::fs::XattrFlags;
 use rustix::io::Errno;
 use serde_json::json;
+use trees::Node;
 use wire::meta::trash::{Day, TRASH_MIN_AGE_S, original_name};
 use wire::meta::{MAX_XATTR_VALUE_BYTES, TRASH_NAME, Timestamp, TrashRule};
 
@@ -629,7 +629,7 @@ mod tests {
         assert_eq!(std::fs::read_to_string(top.join("a/f")).unwrap(), "old");
         assert!(restore(&options("a/f")).unwrap_err().to_string().contains("nothing in the trash was"));
         let selection = EmptyOptions { older_than: None, dir: top.join("a") };
-        empty(&selection).unwrap();
+        assert_eq!(empty(&selection).unwrap(), std::process::ExitCode::SUCCESS);
         assert!(!top.join(".trash/2026-12-18").exists());
     }
 
@@ -649,10 +649,16 @@ mod tests {
             top.join("a/sub/empty").is_dir() && top.join("a/f").is_file() && !top.join("a/later").exists()
         );
         assert!(!top.join(".trash/2026-12-18/a/sub").exists());
-        empty(&EmptyOptions { older_than: Some(Duration::from_secs(3600)), dir: top.clone() }).unwrap();
+        assert_eq!(
+            empty(&EmptyOptions { older_than: Some(Duration::from_secs(3600)), dir: top.clone() }).unwrap(),
+            std::process::ExitCode::SUCCESS
+        );
         restore("alone").unwrap();
         assert!(top.join("alone").is_dir());
-        empty(&EmptyOptions { older_than: None, dir: top.clone() }).unwrap();
+        assert_eq!(
+            empty(&EmptyOptions { older_than: None, dir: top.clone() }).unwrap(),
+            std::process::ExitCode::SUCCESS
+        );
         assert_eq!(std::fs::read_dir(top.join(".trash")).unwrap().count(), 0);
     }
 }

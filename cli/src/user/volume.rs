@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
-use clap::Subcommand;
+use clap::{Subcommand, ValueEnum};
 use fs_client::volume::{Volume, VolumeError};
 use serde_json::{Value, json};
 use wire::meta::Name;
@@ -33,6 +33,17 @@ pub enum Command {
         #[arg(value_name = "DIR")]
         dir: PathBuf,
     },
+    /// Show or set which directories of a volume have .snapshots (root and the volume's owner)
+    ///
+    /// The name is reserved in every directory. Choose `root` to store a tree that has a .snapshots of its own.
+    Snapshots {
+        /// The volume
+        #[arg(value_name = "DIR")]
+        dir: PathBuf,
+        /// Where to show the snapshots
+        #[arg(value_name = "WHERE")]
+        place: Option<Place>,
+    },
     /// List the volumes of the cluster (root only)
     List {
         /// Any directory on a mount
@@ -44,6 +55,19 @@ pub enum Command {
     },
 }
 
+/// The directories of a volume that show its snapshots.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Place {
+    /// In every directory
+    Everywhere,
+    /// Only at the volume's root; below it, .snapshots is an ordinary name
+    Root,
+}
+
+fn place_of(volume: &VolumeInfo) -> &'static str {
+    if *volume.is_name_free { "root" } else { "everywhere" }
+}
+
 /// Runs a subcommand.
 ///
 /// # Errors
@@ -51,7 +75,7 @@ pub enum Command {
 pub fn run(command: &Command) -> Result<ExitCode> {
     match command {
         Command::Create { dir } => {
-            let (mut line, mut steps) = (ProgressLine::new("searching for hard links"), 0_u64);
+            let (line, mut steps) = (ProgressLine::new("searching for hard links"), 0_u64);
             let progress = || {
                 steps += 1;
                 line.show_text(|| format!("step {steps}"));
@@ -60,6 +84,14 @@ pub fn run(command: &Command) -> Result<ExitCode> {
         }
         Command::Remove { dir } => {
             open(dir)?.remove().with_context(|| format!("cannot remove the volume {}", shown(dir)))?;
+        }
+        Command::Snapshots { dir, place: None } => println!("{}", place_of(open(dir)?.info())),
+        Command::Snapshots { dir, place: Some(place) } => {
+            let volume = open(dir)?;
+            files::version::require(dir, wire::version::FREE_NAME, "this setting")?;
+            volume
+                .free_name(*place == Place::Root)
+                .with_context(|| format!("cannot change the volume {}", shown(dir)))?;
         }
         Command::List { dir, json } => list(dir, *json)?,
     }
@@ -96,6 +128,7 @@ pub fn as_json(volume: &VolumeInfo) -> Value {
         "snapshots": volume.snapshots,
         "schedule": volume.schedule.to_string(),
         "free_early": *volume.frees_early,
+        "snapshots_shown": place_of(volume),
         "overdue_s": volume.overdue_s,
     })
 }

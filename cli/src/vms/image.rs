@@ -13,7 +13,7 @@ use nodes::values::ImageName;
 use vm::image::{self, Firmware, Image, Import};
 
 use crate::connect::control_directory::{ControlOptions, print_done};
-use crate::term::progress::Progress;
+use crate::term::progress::{Progress, ProgressLine};
 use crate::term::show::{Table, plain, print_fields};
 
 /// Options of `brickyard image`.
@@ -146,28 +146,30 @@ pub(super) fn with_progress_shown<T, E: Into<anyhow::Error>>(
     place: Shown,
     work: impl FnOnce(&mut image::Progress<'_>) -> Result<T, E>,
 ) -> Result<T> {
-    let (interrupts, is_terminal) = (files::Interrupts::catch()?, std::io::stderr().is_terminal());
-    let every = Duration::from_millis(if is_terminal { 200 } else { 2000 });
-    let (mut begun, mut shown, mut last) = (Instant::now(), Instant::now(), 0);
+    const PRINT_EVERY: Duration = Duration::from_secs(2);
+    let interrupts = files::Interrupts::catch()?;
+    let prints_lines = place == Shown::Everywhere && !std::io::stderr().is_terminal();
+    let line = ProgressLine::new("progress");
+    let (mut begun, mut printed, mut last) = (Instant::now(), Instant::now(), 0);
     let result = work(&mut |done, total| {
         if done < std::mem::replace(&mut last, done) {
             // The next file has begun.
             begun = Instant::now();
         }
-        if shown.elapsed() >= every && (is_terminal || (place == Shown::Everywhere && done > 0)) {
-            shown = Instant::now();
-            let line = if total < done || total == 0 {
+        let text = || {
+            if total < done || total == 0 {
                 units::size(done)
             } else {
                 Progress { total, done, elapsed: begun.elapsed() }.to_string()
-            };
-            if is_terminal { eprint!("\r{line}\x1b[K") } else { eprintln!("{line}") }
+            }
+        };
+        line.show_text(text);
+        if prints_lines && done > 0 && printed.elapsed() >= PRINT_EVERY {
+            printed = Instant::now();
+            eprintln!("{}", text());
         }
         !interrupts.take()
     });
-    if is_terminal {
-        eprint!("\r\x1b[K");
-    }
     result.map_err(Into::into)
 }
 

@@ -2,7 +2,6 @@
 
 pub mod cluster;
 mod copy;
-pub mod host;
 pub mod image;
 pub mod lab;
 mod options;
@@ -14,6 +13,6 @@ use ::vm::Client;
 
 use crate::connect::control_directory::ControlOptions;
 
-fn client(control: &ControlOptions) -> anyhow::Result<Client> {
+pub(crate) fn client(control: &ControlOptions) -> anyhow::Result<Client> {
     Ok(Client::new(&control.root()?)?)
 }

@@ -79,6 +79,9 @@ pub struct VmOptions {
     /// Start the VM elsewhere when its host dies
     #[arg(long)]
     ha: bool,
+    /// Start the VM again when its host returns from a crash or a power failure
+    #[arg(long)]
+    autostart: bool,
     /// Create this many VMs, numbered from 1
     #[arg(long, value_name = "N")]
     count: Option<u32>,
@@ -118,6 +121,7 @@ impl VmOptions {
             requires: self.requires,
             placement: self.placement.map(Into::into),
             ha: self.ha.then_some(true),
+            autostart: self.autostart.then_some(true),
             user_data: self.user_data,
             ssh_keys: self.ssh_key,
             ..Template::default()

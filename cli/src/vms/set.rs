@@ -96,6 +96,12 @@ struct Settings {
     /// Leave the VM failed when its host dies
     #[arg(long)]
     no_ha: bool,
+    /// Start the VM again when its host returns from a crash or a power failure
+    #[arg(long, conflicts_with = "no_autostart")]
+    autostart: bool,
+    /// Leave the VM failed then
+    #[arg(long)]
+    no_autostart: bool,
     /// Refuse to delete the VM; the end of its lifetime only stops it
     #[arg(long)]
     protect: bool,
@@ -124,6 +130,7 @@ impl From<Settings> for Change {
             requires: given.requires.map(|entries| if entries == ["none"] { Vec::new() } else { entries }),
             placement: given.placement.map(Into::into),
             ha: switch(given.ha, given.no_ha),
+            autostart: switch(given.autostart, given.no_autostart),
             protected: switch(given.protect, given.unprotect),
         }
     }

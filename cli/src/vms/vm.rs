@@ -97,7 +97,7 @@ enum Command {
         #[arg(long)]
         wait: bool,
     },
-    /// Power VMs off and start them with the settings in their vm.toml
+    /// Power VMs off and start them with the settings in their vm.toml; one that would find no host keeps running
     Restart {
         #[arg(required = true, value_name = "NAME")]
         names: Vec<String>,
@@ -110,10 +110,19 @@ enum Command {
     },
     /// Change a VM's settings
     ///
-    /// The lifetime and the protection change at once. A guest that runs gets the rest at its next start.
+    /// The lifetime, the protection and --autostart change at once. A guest that runs gets the rest at its next start.
     Set(Box<set::Options>),
     /// Save the state of a VM's disks; a guest that runs pauses for a moment
     Snapshot(snapshot::Options),
+    /// Make a stopped VM with the settings and disks of another; a guest that runs pauses for a moment
+    Clone {
+        name: String,
+        /// The new VM's name, which is also its guest's host name
+        new: String,
+        /// Take the disks of this snapshot
+        #[arg(long)]
+        snapshot: Option<String>,
+    },
     /// Show a VM's snapshots
     Snapshots { name: String },
     /// Replace a VM's disks by those of a snapshot; a guest that runs loses its power and boots from them
@@ -208,6 +217,10 @@ pub fn run(Options { command, control }: Options) -> Result<ExitCode> {
         }
         Command::Set(options) => set::run(&client, &control, *options)?,
         Command::Snapshot(options) => snapshot::run(&client, &control, options)?,
+        Command::Clone { name, new, snapshot } => {
+            with_progress(|progress| client.clone_vm(&name, snapshot.as_deref(), &new, progress))?;
+            summaries(client.statuses(&[new])?)?;
+        }
         Command::Snapshots { name } => {
             control.print(&client.snapshots(&name)?, |all| snapshot::table(all))?
         }
@@ -313,6 +326,7 @@ fn details(vm: &Status) {
         ("memory", Some(vm.memory.to_string())),
         ("disk", vm.disk.map(|size| size.to_string())),
         ("ha", Some(if vm.ha { "yes" } else { "no" }.to_owned())),
+        ("autostart", vm.autostart.then(|| "yes".to_owned())),
         ("expires", expires.map(|time| format!("{time:.0}"))),
         ("protected", vm.protected.then(|| "yes".to_owned())),
         ("lab", vm.lab.clone()),

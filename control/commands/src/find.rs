@@ -92,7 +92,7 @@ fn containing<'a>(newest_first: &'a [Mount], path: &Path) -> Option<&'a Mount> {
     around.min_by_key(|mount| std::cmp::Reverse(mount.path.components().count()))
 }
 
-/// The ID of a mount's cluster. A mount of release 0.3.0 does not show it.
+/// The ID of a mount's cluster.
 fn cluster_of(mount: &Mount) -> files::Result<Option<String>> {
     let mut id = [0; 64];
     match rustix::fs::getxattr(&mount.path, CLUSTER_ATTRIBUTE, &mut id[..]) {

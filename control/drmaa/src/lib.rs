@@ -16,7 +16,7 @@
 //! 2. Any thread may call any function. No lock is held while the program runs.
 //! 3. A job's end is handed out once.
 //!
-//! The C program `control/tests/drmaa.c` checks these rules on a cluster.
+//! The C program `control/scheduler/tests/drmaa.c` checks these rules on a cluster.
 
 mod error;
 mod exports;

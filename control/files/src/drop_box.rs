@@ -11,9 +11,6 @@
 //! | a command, a VM request | an empty directory, named after the hash of the file's name and content |
 //! | a submission | a signature by the [key](crate::user_key) in such a directory. |
 //!
-//! The commands of release 0.2.0 make no proof. A control directory accepts their files until the master calls
-//! [`Layout::require_proofs`], once it has taken those that waited at its first start.
-//!
 //! 1. A file of another user is not that user's request (`a_borrowed_file_is_refused`).
 //! 2. A proof holds for one name and one content, until the daemon removes it (`a_proof_holds_for_one_request`).
 //! 3. Another link to a request does not harm it (`a_proof_holds_for_one_request`).
@@ -28,7 +25,6 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use crate::disk::{self, Disk, Found, UNFINISHED};
-use crate::layout::Layout;
 use crate::{At, Error, Result, refuse, shown};
 
 /// No ordinary directory is both private and sticky, so one that a user has made for another purpose is no proof.
@@ -46,7 +42,7 @@ pub(crate) fn is_proof_of(entry: &Metadata, uid: u32) -> bool {
     entry.is_dir() && entry.uid() == uid && entry.mode() & 0o1077 == PROOF_MODE & 0o1077
 }
 
-/// Whether a file has one link and no access for others, as every request of release 0.2.0 has.
+/// Whether a file has one link and no access for others.
 pub fn is_private(file: &Found) -> bool {
     file.mode & 0o077 == 0 && file.links == 1
 }
@@ -90,6 +86,13 @@ pub fn publish(
     }
 }
 
+/// Makes the proof of a request that was stored without one, in the name of its owner. For the master's migration.
+pub fn vouch_for(disk: &Disk, path: &Path, file: &Found) -> Result<()> {
+    let proof = proof_path(path, &file.bytes);
+    disk.make_dir(&proof, PROOF_MODE)?;
+    std::os::unix::fs::lchown(&proof, Some(file.uid), None).at("give away", &proof)
+}
+
 /// Publishes a request under a unique name that starts with `prefix`, and returns the name.
 pub fn send(dir: &Path, prefix: &str, bytes: &[u8], sync: fn(&File) -> io::Result<()>) -> Result<String> {
     for _ in 0..NAMES_MAX {
@@ -112,8 +115,8 @@ pub fn withdraw(path: &Path, bytes: &[u8]) -> Result<()> {
 pub struct Request {
     /// Its owner is the sender.
     pub file: Found,
-    /// The daemon removes it once the request's effect is durable, and before the file. `None` for release 0.2.0.
-    pub proof: Option<PathBuf>,
+    /// The daemon removes it once the request's effect is durable, and before the file.
+    pub proof: PathBuf,
 }
 
 impl Request {
@@ -121,20 +124,14 @@ impl Request {
     ///
     /// # Errors
     /// [`Error::Format`] if nothing proves that the file's owner has sent it, and as for [`disk::read_bounded`].
-    pub fn read(layout: &Layout, path: &Path, max: u64) -> Result<Request> {
+    pub fn read(path: &Path, max: u64) -> Result<Request> {
         let file = disk::read_bounded(path, max)?;
         let proof = proof_path(path, &file.bytes);
         let is_proof = |dir: Metadata| is_proof_of(&dir, file.uid);
         if disk::optional(proof.symlink_metadata().at("stat", &proof))?.is_some_and(is_proof) {
-            return Ok(Request { file, proof: Some(proof) });
+            return Ok(Request { file, proof });
         }
-        if is_private(&file) && !layout.requires_proofs()? {
-            return Ok(Request { file, proof: None });
-        }
-        let reason = format!(
-            "nothing proves that uid {} has sent it: it is forged, repeated, or from a command of release 0.2.0",
-            file.uid
-        );
+        let reason = format!("nothing proves that uid {} has sent it: it is forged or repeated", file.uid);
         Err(Error::Format { path: shown(path), reason })
     }
 }
@@ -162,13 +159,13 @@ mod tests {
     const BOB: u32 = 60_002;
 
     /// A control directory with one drop box.
-    fn cluster() -> (tempfile::TempDir, Layout, PathBuf) {
+    fn cluster() -> (tempfile::TempDir, PathBuf) {
         let dir = tempfile::tempdir().unwrap();
         fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).unwrap();
         layout::create(dir.path(), &[]).unwrap();
-        let (layout, drop_box) = (Layout::new(dir.path()), dir.path().join("box"));
+        let drop_box = dir.path().join("box");
         layout::make(&Disk::default(), &drop_box, DROP_BOX, true).unwrap();
-        (dir, layout, drop_box)
+        (dir, drop_box)
     }
 
     fn as_user<T: Send>(uid: u32, work: impl FnOnce() -> T + Send) -> T {
@@ -184,8 +181,8 @@ mod tests {
     }
 
     /// `None` if the request is refused.
-    fn sender(layout: &Layout, path: &Path) -> Option<u32> {
-        match Request::read(layout, path, 100) {
+    fn sender(path: &Path) -> Option<u32> {
+        match Request::read(path, 100) {
             Err(Error::Format { .. }) => None,
             other => Some(other.unwrap().file.uid),
         }
@@ -198,66 +195,48 @@ mod tests {
 
     #[test]
     fn a_borrowed_file_is_refused() {
-        let (dir, layout, drop_box) = cluster();
+        let (dir, drop_box) = cluster();
         let (path, real) = (drop_box.join("job.1"), dir.path().join("real"));
         let proof = proof_path(&path, b"x");
         fs::write(&path, "x").unwrap();
         give(&path, ANN, 0o600);
-        assert_eq!(sender(&layout, &path), None);
+        assert_eq!(sender(&path), None);
         fs::create_dir(&proof).unwrap();
         for (uid, mode) in [(BOB, PROOF_MODE), (ANN, 0o1770), (ANN, 0o1777), (ANN, 0o700)] {
             give(&proof, uid, mode);
-            assert_eq!(sender(&layout, &path), None, "{uid} {mode:o}");
+            assert_eq!(sender(&path), None, "{uid} {mode:o}");
         }
         give(&proof, ANN, PROOF_MODE);
-        assert_eq!(sender(&layout, &path), Some(ANN));
+        assert_eq!(sender(&path), Some(ANN));
         fs::rename(&proof, &real).unwrap();
         symlink(&real, &proof).unwrap();
-        assert_eq!(sender(&layout, &path), None);
+        assert_eq!(sender(&path), None);
         fs::remove_file(&proof).and_then(|()| fs::write(&proof, "")).unwrap();
         give(&proof, ANN, PROOF_MODE);
-        assert_eq!(sender(&layout, &path), None);
+        assert_eq!(sender(&path), None);
     }
 
     #[test]
     fn a_proof_holds_for_one_request() {
-        let (_dir, layout, drop_box) = cluster();
+        let (_dir, drop_box) = cluster();
         let [path, link] = ["cmd.1", "cmd.2"].map(|name| drop_box.join(name));
         assert!(publish_as(ANN, &path, b"x"));
         fs::hard_link(&path, &link).unwrap();
-        assert_eq!([&path, &link].map(|path| sender(&layout, path)), [Some(ANN), None]);
+        assert_eq!([&path, &link].map(|path| sender(path)), [Some(ANN), None]);
         fs::write(&path, "y").unwrap();
-        assert_eq!(sender(&layout, &path), None);
+        assert_eq!(sender(&path), None);
         fs::write(&path, "x").unwrap();
-        fs::remove_dir(Request::read(&layout, &path, 100).unwrap().proof.unwrap()).unwrap();
-        assert_eq!(sender(&layout, &path), None);
+        fs::remove_dir(Request::read(&path, 100).unwrap().proof).unwrap();
+        assert_eq!(sender(&path), None);
     }
 
     #[test]
     fn a_taken_name_is_reported_and_leaves_nothing() {
-        let (_dir, _, drop_box) = cluster();
+        let (_dir, drop_box) = cluster();
         let [file, dir] = ["job.1", "job.2"].map(|name| drop_box.join(name));
         fs::write(&file, "").and_then(|()| fs::create_dir(&dir)).unwrap();
         assert!(!publish_as(ANN, &file, b"x") && !publish_as(0, &dir, b"x"));
         assert_eq!(fs::read_dir(&drop_box).unwrap().count(), 2);
-    }
-
-    #[test]
-    fn a_control_directory_of_0_2_0_accepts_private_files_until_it_requires_proofs() {
-        let (dir, layout, drop_box) = cluster();
-        fs::remove_file(layout.proofs_marker()).unwrap();
-        layout::create(dir.path(), &[]).unwrap();
-        let (path, link) = (drop_box.join("job.1"), dir.path().join("link"));
-        fs::write(&path, "x").unwrap();
-        give(&path, ANN, 0o660);
-        assert_eq!(sender(&layout, &path), None);
-        give(&path, ANN, 0o600);
-        fs::hard_link(&path, &link).unwrap();
-        assert_eq!(sender(&layout, &path), None);
-        fs::remove_file(&link).unwrap();
-        assert_eq!(sender(&layout, &path), Some(ANN));
-        layout.require_proofs().unwrap();
-        assert_eq!(sender(&layout, &path), None);
     }
 
     #[test]

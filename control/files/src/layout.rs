@@ -74,6 +74,12 @@ impl Layout {
         self.root.join("status")
     }
 
+    /// The file that a host's node daemon locks while it runs. A host that has never had one lacks it.
+    #[must_use]
+    pub fn node_daemon_lock(&self, host: &str) -> PathBuf {
+        self.root.join(format!("nodes/running/{host}.lock"))
+    }
+
     /// The directory that names the hosts whose own users clash with the cluster's accounts. It may be missing.
     #[must_use]
     pub fn clashes(&self) -> PathBuf {
@@ -94,22 +100,17 @@ impl Layout {
         Ok(std::fs::metadata(self.master()).at("stat", &self.master())?.uid())
     }
 
-    /// The file whose existence makes the proof of a request's sender compulsory.
+    /// The file whose existence says that the directory needs no migration of requests.
     #[must_use]
     pub fn proofs_marker(&self) -> PathBuf {
         self.master().join("require-proofs")
     }
 
-    /// Whether the requests of release 0.2.0, which have no proof of their sender, are refused.
-    pub fn requires_proofs(&self) -> Result<bool> {
-        exists(&self.proofs_marker())
-    }
-
-    /// Refuses the requests of release 0.2.0 from now on.
-    pub fn require_proofs(&self) -> Result<()> {
+    /// Creates the [`Layout::proofs_marker`], durably.
+    pub fn require_proofs(&self, disk: &Disk) -> Result<()> {
         let path = self.proofs_marker();
         std::fs::File::options().append(true).create(true).mode(0o644).open(&path).at("create", &path)?;
-        Disk::default().sync_dir(&self.master())
+        disk.sync_dir(&self.master())
     }
 
     /// The cluster's id.
@@ -151,9 +152,9 @@ pub fn create(root: &Path, parts: &[Part]) -> Result<()> {
     for dir in [layout.master(), layout.config()] {
         make(&disk, &dir, OURS, false)?;
     }
-    // An existing directory may hold requests of release 0.2.0. Its master takes those first.
+    // An existing directory may need the migration.
     if !exists(&layout.id())? {
-        layout.require_proofs()?;
+        layout.require_proofs(&disk)?;
     }
     parts.iter().try_for_each(|part| part(&disk, &layout))?;
     let mut random = [0u8; 16];
@@ -223,6 +224,6 @@ mod tests {
     fn a_new_directory_requires_proofs() {
         let dir = tempfile::tempdir().unwrap();
         create(dir.path(), &[]).unwrap();
-        assert!(Layout::new(dir.path()).requires_proofs().unwrap());
+        assert!(Layout::new(dir.path()).proofs_marker().exists());
     }
 }

@@ -49,6 +49,7 @@ pub mod request;
 pub mod rollback;
 pub mod saved;
 pub mod sealed;
+pub mod shell;
 pub mod staging;
 mod stop;
 pub mod text_file;
@@ -60,6 +61,7 @@ pub mod user_key;
 pub mod users;
 pub mod version;
 pub mod watch;
+pub mod words;
 
 pub use disk::publish;
 pub use error::{At, Error, Result, WarnOnce, refuse, shown};

@@ -24,10 +24,10 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use nix::libc;
+use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::XattrFlags;
 use rustix::io::Errno;
 
@@ -104,7 +104,7 @@ static KNOWN: Mutex<BTreeMap<PathBuf, Known>> = Mutex::new(BTreeMap::new());
 static AWAITED_UNTIL_MS: AtomicU64 = AtomicU64::new(0);
 
 fn known() -> MutexGuard<'static, BTreeMap<PathBuf, Known>> {
-    KNOWN.lock().unwrap_or_else(PoisonError::into_inner)
+    KNOWN.lock()
 }
 
 /// What one examination of a file has found.

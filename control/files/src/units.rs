@@ -89,6 +89,18 @@ pub fn size(bytes: u64) -> String {
     }
 }
 
+/// A value with about three digits and its units. Bytes get a binary prefix.
+pub fn quantity(value: f64, units: &str) -> String {
+    let (value, prefix) = if ["B", "B/s"].contains(&units) { with_prefix(value) } else { (value, "") };
+    let number = match value.abs() {
+        size if size >= 1e12 || (size > 0.0 && size < 0.01) => format!("{value:.2e}"),
+        size if size >= 100.0 || size.fract() == 0.0 => format!("{value:.0}"),
+        size if size >= 10.0 => format!("{value:.1}"),
+        _ => format!("{value:.2}"),
+    };
+    format!("{number} {prefix}{units}").trim_end().to_owned()
+}
+
 /// Formats a duration in the largest unit of which it has at least two, rounded down.
 pub fn duration(seconds: u64) -> String {
     match seconds {
@@ -107,6 +119,19 @@ pub fn duration_ms(ms: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn quantities_are_short() {
+        for (value, units, text) in [
+            (0.0, "", "0"),
+            (1536.0, "B/s", "1.50 KiB/s"),
+            (1536.0, "rpm", "1536 rpm"),
+            (-12.34, "°C", "-12.3 °C"),
+            (0.000_123, "s", "1.23e-4 s"),
+        ] {
+            assert_eq!(quantity(value, units), text);
+        }
+    }
 
     #[test]
     fn every_spelling_of_a_size_is_binary() {

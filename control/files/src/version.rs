@@ -7,29 +7,26 @@
 //! 2. A daemon writes it only if [`allows`] says so, and the old form otherwise. A command calls [`require`].
 //! 3. Readers accept both forms at every version, because old files stay and a shepherd can run for weeks.
 
-use std::fs::File;
 use std::path::Path;
 
 use rustix::io::Errno;
 
-use crate::disk::is_on_fuse;
 use crate::{At, Error, Result, shown};
 
 /// The protocol version of this program. The crate `cli` checks that it equals the one in `wire`.
 pub const PROGRAM: u16 = 6;
-/// The version of the previous release. The scheduler writes its formats at any lower cluster version too.
+/// The version of the previous release. No cluster serves below it.
 pub const PREVIOUS: u16 = 5;
-/// The version of a mount, a daemon or a system image that states none. Release 0.2.0 states none.
+/// The version of a stored host status or system image that states none.
 pub const UNSTATED: u16 = 3;
 
-/// The filesystem has snapshots.
-pub const SNAPSHOTS: u16 = 4;
-/// Format 5 of submissions, commands, the journal and the snapshot, and the settings that release 0.3.0 does not know.
-pub const SCHEDULER_5: u16 = 5;
 /// A directory can have a separate quota for each user.
 pub const SEPARATE_QUOTAS: u16 = 6;
-/// The private file of `qalter -v`, the private revisions of services, and the leases of runs.
+/// The private file of `qalter -v`, the private revisions of services, the leases of runs, and `login_shells` in
+/// `scheduler.toml`.
 pub const SCHEDULER_6: u16 = 6;
+/// IPv6 addresses of hosts and nodes, `autostart` of VMs, and the further groups and the lock of an account.
+pub const HOSTS_6: u16 = 6;
 
 /// The virtual extended attribute in which a mount shows the cluster version.
 pub const ATTRIBUTE: &str = "user.brickyard.cluster_version";
@@ -46,9 +43,6 @@ pub fn of_cluster(dir: &Path) -> Result<u16> {
             path: shown(dir),
             reason: format!("its {ATTRIBUTE} isn't a number"),
         }),
-        Err(Errno::NODATA) if is_on_fuse(&File::open(dir).at("open", dir)?).at("examine", dir)? => {
-            Ok(UNSTATED)
-        }
         Err(Errno::NODATA | Errno::NOTSUP) => Ok(PROGRAM),
         Err(error) => Err(error).at("read the cluster version of", dir),
     }

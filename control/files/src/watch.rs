@@ -15,9 +15,10 @@ use std::io::{self, Read};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustix::event::{EventfdFlags, PollFd, PollFlags};
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use rustix::io::Errno;
@@ -110,7 +111,7 @@ struct Inbox<T> {
 
 impl<T: Ord> Inbox<T> {
     fn put(&self, add: impl FnOnce(&mut Changes<T>)) -> io::Result<()> {
-        let mut changes = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut changes = self.changes.lock();
         add(&mut changes);
         if !changes.is_empty() {
             rustix::io::write(&self.filled, &1u64.to_ne_bytes())?;
@@ -119,7 +120,7 @@ impl<T: Ord> Inbox<T> {
     }
 
     fn take(&self) -> Changes<T> {
-        let mut changes = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut changes = self.changes.lock();
         // This fails only if nothing was put in.
         let _ = rustix::io::read(&self.filled, &mut [0; 8]);
         std::mem::take(&mut changes)

@@ -22,8 +22,6 @@ const TIMEOUT_WITHOUT_HEARTBEAT: Duration = Duration::from_secs(15);
 struct Pulse {
     holders: Vec<Holder>,
     heartbeat: Option<Heartbeat>,
-    /// The inode of [`Contender::or_alive_while_replaced`].
-    replaced: Option<u64>,
 }
 
 /// A process that waits for a lock. It polls, so that it can stop waiting or wait for several locks.
@@ -32,7 +30,6 @@ pub struct Contender {
     path: PathBuf,
     file: File,
     silence: Silence<Pulse>,
-    sign_of_life: Option<PathBuf>,
 }
 
 /// Opens a lock file, and creates it with mode 0600 if it is missing.
@@ -80,12 +77,7 @@ pub fn break_rolled_back(path: &Path) -> Result<()> {
 impl Contender {
     /// A contender that polls once every `period`.
     pub fn new(path: &Path, period: Duration) -> Result<Contender> {
-        Ok(Contender {
-            path: path.to_owned(),
-            file: open(path)?,
-            silence: Silence::new(period),
-            sign_of_life: None,
-        })
+        Ok(Contender { path: path.to_owned(), file: open(path)?, silence: Silence::new(period) })
     }
 
     /// Takes away other users' access. Anyone who can open a file can lock it.
@@ -94,11 +86,6 @@ impl Contender {
             self.file.set_permissions(Permissions::from_mode(0o600)).at("set the mode of", &self.path)?;
         }
         Ok(self)
-    }
-
-    /// A holder without a heartbeat counts as alive while this file keeps being replaced.
-    pub fn or_alive_while_replaced(self, path: PathBuf) -> Contender {
-        Contender { sign_of_life: Some(path), ..self }
     }
 
     /// Whether another process holds the lock. Breaks it first if its heartbeat is stale.
@@ -140,9 +127,7 @@ impl Contender {
         // Such a lock may have been released long ago, and its successor may still be writing the heartbeat.
         let is_rolled_back = attributes::predates_rollback(file, holder.generation).at("query", path)?;
         let heartbeat = heartbeat.filter(|beat| is_rolled_back || beat.generation == holder.generation);
-        let sign = self.sign_of_life.as_ref().filter(|_| heartbeat.is_none());
-        let replaced = sign.and_then(|sign| sign.metadata().ok()).map(|meta| meta.ino());
-        let silent = self.silence.observe(Pulse { holders, heartbeat, replaced }, Instant::now());
+        let silent = self.silence.observe(Pulse { holders, heartbeat }, Instant::now());
         let timeout =
             heartbeat.map_or(TIMEOUT_WITHOUT_HEARTBEAT, |beat| Duration::from_millis(beat.timeout_ms));
         if silent >= timeout {

@@ -144,10 +144,9 @@ impl HeldLock {
     /// Guards a file that this process has just locked, and starts the heartbeat.
     pub(crate) fn new(file: File, path: &Path, terms: Terms) -> Result<HeldLock> {
         let guarded = match attributes::set_guard(&file, terms.reach) {
-            Err(Errno::PERM) => Err(Error::Config(format!(
-                "{} is on a mount that has no guards: mount it with brickyard 0.2.0 or later",
-                shown(path).display()
-            ))),
+            Err(Errno::PERM) => {
+                Err(Error::Config(format!("{} is on a mount that has no guards", shown(path).display())))
+            }
             other => other.at("guard", path),
         }?;
         let tenure = Arc::new(Tenure {

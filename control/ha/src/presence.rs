@@ -13,7 +13,7 @@ use files::{At, Result};
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
-use rustix::fs::OFlags;
+use rustix::fs::{OFlags, Timespec, Timestamps};
 
 /// Limits the work in a directory that changes all the time.
 const MAX_LISTINGS: usize = 4;
@@ -23,7 +23,7 @@ const MAX_LISTINGS: usize = 4;
 pub struct Presence {
     path: PathBuf,
     inode: u64,
-    _locked: File,
+    locked: File,
 }
 
 fn whole_file(kind: libc::c_int) -> libc::flock {
@@ -103,7 +103,7 @@ impl Presence {
         rustix::fs::fchmod(&file, 0o644.into()).at("set the mode of", &new)?;
         let inode = file.metadata().at("stat", &new)?.ino();
         Disk::default().rename(&new, &path)?;
-        Ok(Presence { path, inode, _locked: file })
+        Ok(Presence { path, inode, locked: file })
     }
 
     /// Gives the entry another name in one step.
@@ -127,6 +127,13 @@ impl Presence {
             *self = Presence::enter(self.path.clone())?;
         }
         Ok(())
+    }
+
+    /// Sets the entry's time of modification, to show that this process makes progress.
+    pub fn touch(&self) -> Result<()> {
+        let now = Timespec { tv_sec: 0, tv_nsec: rustix::fs::UTIME_NOW };
+        let times = Timestamps { last_access: now, last_modification: now };
+        rustix::fs::futimens(&self.locked, &times).at("touch", &self.path)
     }
 
     /// Removes the entry.
@@ -158,7 +165,7 @@ mod tests {
         let presence = Presence::enter(dir.path().join("a")).unwrap();
         let reader = File::open(dir.path().join("a")).unwrap();
         assert_eq!(alive(dir.path()).unwrap(), ["a"]);
-        set_lock(&presence._locked, libc::F_UNLCK).unwrap();
+        set_lock(&presence.locked, libc::F_UNLCK).unwrap();
         reader.lock().unwrap();
         set_lock(&reader, libc::F_RDLCK).unwrap();
         assert!(set_lock(&reader, libc::F_WRLCK).is_err() && alive(dir.path()).unwrap().is_empty());

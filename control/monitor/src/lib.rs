@@ -23,7 +23,6 @@ mod poller;
 pub mod recorder;
 pub mod sampler;
 pub mod summary;
-pub mod usage;
 
 use std::time::Duration;
 

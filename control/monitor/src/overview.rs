@@ -1,12 +1,16 @@
 //! The scheduler at one moment, as any user can read it.
 
 use std::collections::BTreeMap;
+use std::fs::{File, TryLockError};
 use std::path::Path;
 
+use files::At;
 use files::clock::now_ms;
 use files::layout::Layout;
 use files::{Result, disk};
+use plan::admission::is_named;
 use plan::config::settings::{InForce, Settings};
+use plan::hardware::missing_gpus;
 use plan::planner::{self, Groups, Tenant, World};
 use plan::{JobId, Queue};
 use queue::local_time;
@@ -44,6 +48,10 @@ pub struct Host {
     pub details: Details,
     /// Its queues.
     pub instances: Vec<Instance>,
+    /// The GPUs that its settings count, and that its agent has not found.
+    pub missing_gpus: u64,
+    /// It is up, and the node daemon that it has had does not run.
+    pub lacks_node_daemon: bool,
 }
 
 /// One line of `qstat`: a running task, or some waiting tasks of a job.
@@ -57,6 +65,8 @@ pub struct Job {
     pub user: String,
     /// The owner's primary group.
     pub group: String,
+    /// The account that it is charged to.
+    pub account: Option<String>,
     /// As `qstat` shows it.
     pub state: String,
     /// The tasks of an array job, as `qstat` shows them.
@@ -69,6 +79,17 @@ pub struct Job {
     pub since_ms: i64,
     /// The queue and the host of each of its parts. A waiting job has none.
     pub places: Vec<(String, String)>,
+}
+
+/// What keeps the tasks of a line with the state `h` from their turn.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Blocker {
+    /// A user or an operator holds them.
+    Hold,
+    /// They wait for another job.
+    Dependency,
+    /// Their dependency can never be met.
+    FailedDependency,
 }
 
 /// See the module's documentation.
@@ -89,6 +110,16 @@ pub struct Overview {
     plan: Plan,
 }
 
+/// Whether a lock file exists, and no process holds it.
+fn is_free(path: &Path) -> Result<bool> {
+    let Some(file) = disk::optional(File::open(path).at("open", path))? else { return Ok(false) };
+    match file.try_lock_shared() {
+        Ok(()) => Ok(true),
+        Err(TryLockError::WouldBlock) => Ok(false),
+        Err(TryLockError::Error(error)) => Err(error).at("lock", path),
+    }
+}
+
 /// What the planner needs.
 #[derive(Debug)]
 struct Plan {
@@ -97,13 +128,12 @@ struct Plan {
     hosts: Hosts,
     vms: Vec<Tenant>,
     groups: Groups,
-    cluster_version: u16,
 }
 
 impl Plan {
     fn world(&self) -> World<'_> {
-        let Plan { queue, settings, hosts, vms, groups, cluster_version } = self;
-        World { queue, settings, hosts, vms, groups, now_ms: now_ms(), cluster_version: *cluster_version }
+        let Plan { queue, settings, hosts, vms, groups } = self;
+        World { queue, settings, hosts, vms, groups, now_ms: now_ms() }
     }
 }
 
@@ -116,6 +146,7 @@ fn jobs_of(view: &View) -> Vec<Job> {
             name: row.new.name.clone(),
             user: row.new.owner.clone(),
             group: row.new.group.clone(),
+            account: row.new.slurm_account().map(str::to_owned),
             task_count: row.task_count(),
             slots: row.slots,
             since_ms: row.at_ms,
@@ -139,7 +170,7 @@ impl Overview {
         layout.cluster_id()?;
         let InForce { settings, mistake, .. } = InForce::load(&layout)?;
         let clashes = disk::optional(disk::names(&layout.clashes()))?.unwrap_or_default();
-        let view = View::with(layout, settings)?;
+        let view = View::with(layout.clone(), settings)?;
         let statuses = view.statuses()?;
         let (jobs, planned, groups) =
             (jobs_of(&view), view.hosts_from(&statuses), view.groups_of(view.queue.counts().keys().copied()));
@@ -148,12 +179,17 @@ impl Overview {
             queue: view.queue,
             settings: view.settings,
             hosts: planned,
-            cluster_version: view.cluster_version,
             groups,
         };
         let mut hosts = BTreeMap::new();
         for (name, status) in statuses {
             let state = HostState::of(&name, &status, &plan.queue);
+            let missing_gpus = plan
+                .hosts
+                .get(&name)
+                .map_or(0, |host| missing_gpus(plan.settings.host(&name), &host.hardware));
+            let lacks_node_daemon = state == HostState::Up
+                && is_free(&layout.node_daemon_lock(&files::names::short_name(&name)))?;
             hosts.insert(
                 name,
                 Host {
@@ -162,6 +198,8 @@ impl Overview {
                     metrics: status.metrics,
                     details: status.details,
                     instances: Vec::new(),
+                    missing_gpus,
+                    lacks_node_daemon,
                 },
             );
         }
@@ -189,16 +227,46 @@ impl Overview {
         })
     }
 
+    /// The job of a waiting line, with only those of its waiting tasks that the line has.
+    fn tasks_of(&self, line: &Job) -> Option<plan::Job> {
+        let job = self.plan.queue.jobs.get(&JobId(line.id)).filter(|_| line.places.is_empty())?;
+        let mut waiting = job.waiting.clone();
+        if line.state.contains('h') && !job.new.is_held() {
+            waiting.subtract(&self.plan.queue.unblocked(job));
+        }
+        Some(plan::Job { waiting, ..job.clone() })
+    }
+
+    /// `None` for a line that nothing blocks.
+    #[must_use]
+    pub fn blocker(&self, line: &Job) -> Option<Blocker> {
+        let mut job = line.state.contains('h').then(|| self.tasks_of(line))??;
+        if job.new.is_held() || job.waiting.iter().any(|place| job.held.contains(place)) {
+            return Some(Blocker::Hold);
+        }
+        let barred = self.plan.queue.standing(&job).barred;
+        job.waiting.subtract(&barred);
+        Some(if job.waiting.is_empty() { Blocker::FailedDependency } else { Blocker::Dependency })
+    }
+
+    /// Whether a line runs in a queue, or waits and has not ruled it out.
+    #[must_use]
+    pub fn is_in(&self, line: &Job, queue: &str) -> bool {
+        let Plan { settings, queue: jobs, .. } = &self.plan;
+        let config = settings.queues.iter().find(|config| config.name == queue);
+        let waiting = jobs.jobs.get(&JobId(line.id)).filter(|_| line.places.is_empty());
+        line.places.iter().any(|(own, _)| own == queue)
+            || waiting.zip(config).is_some_and(|(job, config)| is_named(settings, &job.new.request, config))
+    }
+
     /// Why the tasks of a line wait. This can take as long as a planning pass.
     #[must_use]
     pub fn why_waiting(&self, line: &Job) -> Vec<String> {
-        let Some(job) = self.plan.queue.jobs.get(&JobId(line.id)).filter(|_| line.places.is_empty()) else {
-            return Vec::new();
-        };
+        let Some(job) = self.tasks_of(line) else { return Vec::new() };
         match job.errors.values().next() {
             Some(error) if line.state.contains('E') => vec![format!("in error state: {error}")],
             _ if job.waiting.is_empty() => vec!["it is on its way to a host".to_owned()],
-            _ => planner::explain(self.plan.world(), job, local_time::short),
+            _ => planner::explain(self.plan.world(), &job, local_time::short),
         }
     }
 }

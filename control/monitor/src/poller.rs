@@ -1,9 +1,10 @@
 //! A thread for a measurement that can hang, so that it delays no other.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use files::Stop;
+use parking_lot::Mutex;
 
 use crate::PERIOD;
 
@@ -23,7 +24,7 @@ impl<T: Clone + Send + 'static> Poller<T> {
         let poll = move || {
             loop {
                 let value = read();
-                *last.lock().unwrap_or_else(PoisonError::into_inner) = Some((value, Instant::now()));
+                *last.lock() = Some((value, Instant::now()));
                 if done.wait(PERIOD) {
                     return;
                 }
@@ -34,7 +35,7 @@ impl<T: Clone + Send + 'static> Poller<T> {
 
     /// The last result, and whether the measurement hangs since then.
     pub fn latest(&self) -> Option<(T, bool)> {
-        let last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = self.0.lock();
         last.as_ref().map(|(value, at)| (value.clone(), at.elapsed() > 6 * PERIOD))
     }
 }

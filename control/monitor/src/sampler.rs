@@ -5,13 +5,14 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use files::layout::Layout;
 use files::mounts::{self, Mount};
 use files::{At, Result, Stop};
+use parking_lot::Mutex;
 use plan::config::networks::DEVICE_PREFIX;
 use procfs::{Current, CurrentSI};
 use queue::sample::{Details, Sample, VmUsage};
@@ -98,7 +99,7 @@ impl Sampler {
                     }
                     Err(error) => tracing::debug!(%error, "the custom metrics cannot be read"),
                 }
-                *latest.lock().unwrap_or_else(PoisonError::into_inner) = (sample.clone(), details);
+                *latest.lock() = (sample.clone(), details);
                 if let Some(samples) = batch.add(now_s(), sample, is_idle.load(Ordering::Relaxed)) {
                     recorder.record_series(Source::Host(host.clone()), samples);
                 }
@@ -116,7 +117,7 @@ impl Sampler {
 
     /// The most recent measurements.
     pub fn latest(&self) -> (Sample, Details) {
-        self.latest.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.latest.lock().clone()
     }
 }
 

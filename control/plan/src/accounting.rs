@@ -7,7 +7,7 @@ mod entry;
 
 pub use entry::{Details, Entry};
 
-use crate::allocation::Allocation;
+use crate::allocation::{Allocation, Share};
 use crate::config::settings::Settings;
 use crate::fs_usage::FsUsage;
 use crate::ids::TaskId;
@@ -34,6 +34,8 @@ const ENDED_BY: &str = "-ended_by ";
 const PREEMPTION: &str = "preemption";
 /// In the category, comes after that limit and before the counters of the mounts.
 const FS_USAGE: &str = "-fs_usage ";
+/// In the category of a job of `qsub`, comes after those counters and before the number of GPUs on all hosts.
+const GPUS: &str = "-gpus ";
 /// The unit of the fields `mem` and `io`.
 pub const GIB: f64 = (1u64 << 30) as f64;
 
@@ -44,6 +46,8 @@ pub struct Category<'a> {
     pub ended_by: Option<&'a str>,
     /// What the mounts have counted.
     pub fs: Option<FsUsage>,
+    /// The GPUs on all hosts, for a job of `qsub` that has had some.
+    pub gpus: Option<u64>,
     /// The job's requests, as options of `qsub`, or `NONE`.
     pub requests: &'a str,
 }
@@ -59,16 +63,24 @@ impl<'a> Category<'a> {
         };
         let ended_by = take(ENDED_BY);
         let fs = take(FS_USAGE).and_then(FsUsage::from_word);
-        Category { ended_by, fs, requests: field }
+        let gpus = take(GPUS).and_then(|count| count.parse().ok());
+        Category { ended_by, fs, gpus, requests: field }
+    }
+
+    /// The resources that the job has asked for, such as `h_cpu=2,h_rt=60`.
+    pub fn resources(&self) -> &'a str {
+        self.requests.split(' ').skip_while(|word| *word != "-l").nth(1).unwrap_or_default()
     }
 }
 
 /// The text of a [`Category`].
-fn category(settings: &Settings, new: &NewJob, exit: &Exit) -> String {
+fn category(settings: &Settings, new: &NewJob, allocation: &Allocation, exit: &Exit) -> String {
     let request = &new.request;
+    let gpus: u64 = allocation.shares.iter().map(Share::gpu_count).sum();
     let options = [
         exit.limit().or(exit.is_preempted().then_some(PREEMPTION)).map(|cause| format!("{ENDED_BY}{cause}")),
         exit.usage.fs.as_deref().map(|fs| format!("{FS_USAGE}{}", fs.to_word())),
+        (gpus > 0 && new.slurm.is_none()).then(|| format!("{GPUS}{gpus}")),
         (!request.queues.is_empty()).then(|| format!("-q {}", request.queues.join(","))),
         (!request.hard.is_empty()).then(|| format!("-l {}", settings.show_requests(&request.hard))),
         request.parallel.as_ref().map(|pe| format!("-pe {} {}", pe.name, pe.range())),
@@ -171,7 +183,7 @@ fn fields(
         format!("{:.6}", usage.utime_s + usage.stime_s),
         format!("{:.6}", usage.memory_gib_s),
         format!("{:.6}", usage.io_bytes as f64 / GIB),
-        clean(&category(settings, new, exit)),
+        clean(&category(settings, new, allocation, exit)),
         format!("{wait_s:.6}{}", "0".repeat(earlier_runs % DISTINCT_RUNS)), // iow
         "NONE".into(),                                                      // pe_taskid
         format!("{:.6}", usage.peak_bytes as f64),
@@ -250,9 +262,17 @@ mod tests {
         let category = "-ended_by h_rt -fs_usage 0,0,0,0,0,0,0,4,2500000";
         assert_eq!(fields[37..41], ["1.500000", "0.500000", category, "2.500000"]);
         let fs = Some(FsUsage { flushes: 4, wait_us: 2_500_000, ..FsUsage::default() });
-        assert_eq!(Category::parse(category), Category { ended_by: Some("h_rt"), fs, requests: "NONE" });
+        assert_eq!(
+            Category::parse(category),
+            Category { ended_by: Some("h_rt"), fs, gpus: None, requests: "NONE" }
+        );
         assert_eq!(Entry::parse(&killed).unwrap().fs, fs);
-        assert_eq!(Category::parse("-q a"), Category { ended_by: None, fs: None, requests: "-q a" });
+        assert_eq!(
+            Category::parse("-q a"),
+            Category { ended_by: None, fs: None, gpus: None, requests: "-q a" }
+        );
+        let with_gpus = Category::parse("-gpus 4 -q a -l gpu=2,h_rt=60 -pe mpi 2");
+        assert_eq!((with_gpus.gpus, with_gpus.resources()), (Some(4), "gpu=2,h_rt=60"));
         new.name = "a:b\nc".into();
         let hostile = line(&bench.settings, &new, (TaskId(1), run), &exit, &Verdict::Done).unwrap();
         assert_eq!(hostile.trim_end().split(':').count(), FIELDS);

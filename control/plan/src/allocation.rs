@@ -28,7 +28,7 @@ pub struct Share {
     /// The numbers of its units, for consumables that have a variable.
     #[serde(skip_serializing_if = "is_default")]
     pub devices: BTreeMap<String, Vec<u32>>,
-    /// The [names](Gpu::name) of its GPUs, in the order of their numbers, if all have one. It needs cluster version 5.
+    /// The [names](Gpu::name) of its GPUs, in the order of their numbers, if all have one.
     #[serde(skip_serializing_if = "is_default")]
     pub gpu_names: Vec<String>,
     /// The CPUs that the run is bound to, in ascending order. Empty if it is not bound.
@@ -134,7 +134,7 @@ pub enum Suspension {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Delivery {
-    /// As below cluster version 4: a host may begin it without a word.
+    /// Only old journals have it. The migration records such a run as taken.
     #[default]
     Assigned,
     /// A host reports that it has taken the run before it begins it.
@@ -179,7 +179,7 @@ pub enum Switch {
     Suspended(bool),
     /// Sets the error state with its reason, or clears it.
     Error(Option<String>),
-    /// Disables it with a reason. It needs cluster version 4.
+    /// Disables it with a reason.
     Drained(Drain),
 }
 

@@ -169,7 +169,7 @@ impl TryFrom<Vec<Row>> for Topology {
     }
 }
 
-/// What is known about a host's GPUs. The host may offer fewer or more.
+/// What is known about a host's GPUs. The host may offer fewer, or any number if none is known.
 pub fn known_gpus<'a>(config: Option<&'a HostConfig>, found: &'a Hardware) -> &'a [Gpu] {
     config.and_then(|config| config.gpus.as_deref()).unwrap_or(&found.gpus)
 }
@@ -181,10 +181,17 @@ pub fn cannot_confine(config: Option<&HostConfig>, found: &Hardware, policy: &Po
 
 /// The number of GPUs that a host offers. `None` if it lacks the resource.
 pub fn gpu_count(config: Option<&HostConfig>, found: &Hardware, policy: &Policy) -> Option<u64> {
+    let known = known_gpus(config, found).len() as u64;
     match config.and_then(|config| config.resources.get(Resource::GPU)) {
-        Some(value) => Value::amount(value),
+        Some(value) => Value::amount(value).map(|named| if known > 0 { named.min(known) } else { named }),
         None => (policy.find_gpus && !found.gpus.is_empty()).then_some(found.gpus.len() as u64),
     }
+}
+
+/// How many of the GPUs that a host's settings count are neither listed there nor found.
+pub fn missing_gpus(config: Option<&HostConfig>, found: &Hardware) -> u64 {
+    let named = config.and_then(|config| config.resources.get(Resource::GPU)).and_then(Value::amount);
+    named.unwrap_or(0).saturating_sub(known_gpus(config, found).len() as u64)
 }
 
 /// The GPUs that a host offers, at most [`GPUS_MAX`]. The place of each is its number in
@@ -229,12 +236,12 @@ mod tests {
         let gpu = |kind: &str| Gpu { kind: kind.into(), ..Gpu::default() };
         let found = Hardware { gpus: vec![gpu("a"), gpu("b")], ..Hardware::default() };
         for (entry, policy, expected) in [
-            ("", "find_gpus = true", "a,b"),
-            ("", "", ""),
+            ("", "", "a,b"),
+            ("", "find_gpus = false", ""),
             ("resources = { gpu = 1 }", "", "a"),
-            ("resources = { gpu = 3 }", "", "a,b,"),
+            ("resources = { gpu = 3 }", "", "a,b"),
             ("gpus = [{ type = 'c' }]", "", "c"),
-            ("gpus = []", "find_gpus = true", ""),
+            ("gpus = []", "", ""),
         ] {
             let hosts = format!("[[host]]\nname = 'n'\n{entry}");
             let settings = parse(&[("hosts.toml", &hosts), ("scheduler.toml", policy)]).unwrap();

@@ -22,7 +22,6 @@ pub mod dependency;
 pub mod elastic;
 mod ending;
 mod entitlement;
-mod format_4;
 pub mod fs_usage;
 pub mod hardware;
 pub mod ids;

@@ -15,8 +15,6 @@ use crate::slurm::State;
 /// What must be done outside because of a record. All are idempotent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
-    /// The submission moves from `incoming` to the spool.
-    Accept(JobId),
     /// The host is to have this assignment.
     Assign(RunKey, String),
     /// The host is to have this order if it is in force, and not to have it otherwise.
@@ -489,7 +487,7 @@ impl Queue {
                 self.use_up(new.id)?;
                 self.next_task_number = new.task_numbers().map_or(self.next_task_number, |own| own.end());
                 self.restore(Job::new(self.settled(new)));
-                Ok(vec![Effect::Accept(new.id)])
+                Ok(Vec::new())
             }
             Record::Abandoned { job } => self.use_up(*job).map(|()| Vec::new()),
             Record::Altered(new) => {

@@ -113,7 +113,7 @@ impl Queue {
         let arrays = waits.arrays.iter().copied().filter(|id| self.jobs.contains_key(id));
         let plain = self.predecessors(job).chain(arrays).map(|id| Dependency::on(Kind::Any, id));
         let is_any_met = waits.conditions.any_of && self.standing(job).met == all_places(job.new.array);
-        let conditions = Some(&waits.conditions).filter(|_| !is_any_met);
+        let conditions = (!is_any_met).then_some(&waits.conditions);
         for dependency in
             plain.chain(conditions.into_iter().flat_map(|conditions| conditions.list.iter().cloned()))
         {

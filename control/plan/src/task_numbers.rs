@@ -56,7 +56,7 @@ impl NewJob {
 }
 
 impl Queue {
-    /// Gives a Slurm array the numbers of its tasks. The master calls it before [`Queue::submit`], from cluster version 5 on.
+    /// Gives a Slurm array the numbers of its tasks. The master calls it before [`Queue::submit`].
     ///
     /// An array keeps the numbers of [`raw_id`] if no range is free, or if job numbers come near the range.
     pub fn numbered(&self, new: NewJob) -> NewJob {

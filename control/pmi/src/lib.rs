@@ -19,15 +19,8 @@ mod pmix;
 mod server;
 mod wire;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 pub use hub::{Action, Hub};
 pub use message::Message;
 pub use plan::{HostRanks, Plan, Protocols};
 pub use pmix::{NAME, main};
 pub use server::{Server, is_task_variable};
-
-/// A panic in the thread of one task must not spread to the other steps of this process.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}

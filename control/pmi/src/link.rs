@@ -3,10 +3,10 @@
 //! In a step of one task, nothing waits for a program that has failed. So that step goes on: it may be a user's shell.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::lock;
+use parking_lot::Mutex;
+
 use crate::message::{Content, Fence, Message};
 use crate::plan::Plan;
 
@@ -35,7 +35,7 @@ impl Link {
 
     pub fn send(&self, content: &Content) {
         if !self.is_closed.load(Ordering::SeqCst) {
-            let send = lock(&self.send);
+            let send = self.send.lock();
             content.messages().into_iter().for_each(&**send);
         }
     }
@@ -77,7 +77,7 @@ impl Link {
             return Err(format!("a program claims rank {rank}, which is not on this host"));
         }
         let is_shared = self.plan.size() > 1;
-        let mut all = lock(&self.programs);
+        let mut all = self.programs.lock();
         let most = all.values().map(|programs| programs.started).max().unwrap_or(0);
         let own = all.entry(rank).or_default();
         if is_shared && own.started > own.finished {
@@ -96,13 +96,20 @@ impl Link {
 
     /// The task must get its answer only after this call, or its end could be judged first.
     pub fn program_finished(&self, rank: u32) {
-        if let Some(programs) = lock(&self.programs).get_mut(&rank) {
+        if let Some(programs) = self.programs.lock().get_mut(&rank) {
             programs.finished = programs.started;
         }
     }
 
+    /// Whether all tasks of this host have started the same number of programs.
+    pub fn are_tasks_in_one_program(&self) -> bool {
+        let all = self.programs.lock();
+        let started = |rank| all.get(rank).map_or(0, |programs| programs.started);
+        self.plan.own_host().ranks.windows(2).all(|pair| started(&pair[0]) == started(&pair[1]))
+    }
+
     pub fn task_ended(&self, rank: u32) {
-        let programs = lock(&self.programs).get(&rank).map_or(0, |programs| programs.finished);
+        let programs = self.programs.lock().get(&rank).map_or(0, |programs| programs.finished);
         if programs > 0 && self.plan.size() > 1 {
             self.send(&Content::Finished { rank, programs });
         }

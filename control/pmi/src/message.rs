@@ -46,7 +46,7 @@ pub struct Message {
 impl Content {
     #[expect(clippy::expect_used, reason = "postcard fails only at a sequence of unknown length")]
     pub fn messages(&self) -> Vec<Message> {
-        let bytes = postcard::to_stdvec(self).expect("every length is known");
+        let bytes = postcard::to_vec(self).expect("every length is known");
         let count = bytes.len().div_ceil(PIECE_BYTES_MAX);
         let message = |(piece, number): (&[u8], usize)| Message {
             base64: BASE64_STANDARD.encode(piece).into(),

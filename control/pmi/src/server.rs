@@ -6,18 +6,19 @@ use std::os::fd::AsRawFd;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::thread::{self, JoinHandle};
 
+use parking_lot::Mutex;
 use rustix::io::FdFlags;
 use rustix::net::RecvFlags;
 
 use crate::link::Link;
+use crate::loopback;
 use crate::message::{Assembler, Content, Fence, Message};
 use crate::plan::{Plan, Protocols};
 use crate::pmix::Pmix;
 use crate::wire::{self, Store};
-use crate::{lock, loopback};
 
 /// MPICH 5 refuses to choose if it is offered both PMI and PMIx. A user's `MPIR_CVAR_PMI_VERSION` overrides this variable.
 const MPICH_PROTOCOL: &str = "MPICH_PMI_VERSION";
@@ -122,7 +123,7 @@ impl Server {
 
     /// Takes a message from the hub. It waits for no task.
     pub fn receive(&self, message: Message) {
-        let assembled = lock(&self.assembler).add(&message);
+        let assembled = self.assembler.lock().add(&message);
         let result = assembled.and_then(|content| match content {
             Some(Content::Fence { fence: Fence::Pmi, data }) => self.shared.store.complete_fence(&data),
             Some(content) => {

@@ -114,7 +114,7 @@ pub fn search(
 }
 
 /// A [`search`] that `found` can end.
-fn search_until(
+pub fn search_until(
     layout: &Layout,
     recent: &[String],
     wanted: &Wanted,

@@ -31,7 +31,6 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
 use files::disk::{self, Disk};
-use files::drop_box::{self, Request};
 use files::layout::{Layout, exists};
 use files::sealed::{self, Kind};
 use files::{At, Error, Result, message, shown};
@@ -43,8 +42,7 @@ use crate::paths::QueuePaths;
 
 /// Name of the file with the first number that may be free.
 const FIRST_ID: &str = "first-id";
-/// Follows the number in that file. The `qsub` of release 0.2.0 then fails, where it would
-/// otherwise report a job that the master rejects. A master of that release, which checks no proofs, fails too.
+/// Follows the number in that file. A program that knows only format 1 makes and checks no proofs, and fails at this line.
 const FORMAT_2: &str = "format 2\n";
 /// The name in `closed` of the message with the closed numbers.
 pub const RANGES: &str = "ranges";
@@ -260,18 +258,6 @@ pub fn is_handed_in(layout: &Layout, id: JobId) -> Result<bool> {
     let path = layout.claim(id);
     let claim = disk::optional(path.symlink_metadata().at("stat", &path))?;
     Ok(claim.is_some_and(|claim| claim.size() > 0))
-}
-
-/// Whether the sender of a submission in `incoming` has claimed its number.
-pub fn is_claimed_by(layout: &Layout, id: JobId, submission: &Request) -> Result<bool> {
-    let path = layout.claim(id);
-    let Some(claim) = disk::optional(path.symlink_metadata().at("stat", &path))? else { return Ok(false) };
-    let is_untouched = claim.is_file()
-        && claim.size() == 0
-        && claim.nlink() == 1
-        && drop_box::only_owner_writes(claim.mode());
-    // Without a proof, the claim is a second sign that no other user has put the two files there.
-    Ok(claim.uid() == submission.file.uid && (submission.proof.is_some() || is_untouched))
 }
 
 #[cfg(test)]

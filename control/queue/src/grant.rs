@@ -88,13 +88,13 @@ pub struct Grant {
     /// For such a job: the limit of its memory on each of `hosts`, in bytes; 0 means none.
     #[serde(skip_serializing_if = "is_default")]
     pub memory_on_hosts: Vec<u64>,
-    /// Its QOS. Empty from a master of release 0.3.0.
+    /// Its QOS.
     #[serde(skip_serializing_if = "is_default")]
     pub qos: String,
     /// The reservation in which it runs.
     #[serde(skip_serializing_if = "is_default")]
     pub reservation: Option<String>,
-    /// The name of the cluster. Empty from a master of release 0.3.0.
+    /// The name of the cluster.
     #[serde(skip_serializing_if = "is_default")]
     pub cluster_name: String,
     /// `SLURM_JOB_ID` of a task of an array, from [`NewJob::task_numbers`]. [`Grant::new`] does not know the task.
@@ -254,12 +254,6 @@ impl Grant {
             account: Some(new.account.clone()),
             overrides: new.overrides.clone(),
         }
-    }
-
-    /// Clears the fields from which `srun` concludes that no shepherd of the run is of release 0.3.0.
-    pub fn for_version_4(&mut self) {
-        self.gpus_on_hosts.clear();
-        self.memory_on_hosts.clear();
     }
 
     /// Brings a submission up to date with `qalter`.

@@ -6,10 +6,9 @@ use std::path::Path;
 use files::disk::{Disk, Found};
 use files::layout::Layout;
 use files::sealed::{self, Kind, MESSAGE_MAX};
-use files::{Error, Result, drop_box, shown, version};
+use files::{Error, Result, drop_box, shown};
 use plan::Command;
 
-use crate::formats;
 use crate::limits::COMMANDS_MAX;
 use crate::message::{COMMAND, COMMAND_PREFIX, Commands};
 use crate::paths::QueuePaths;
@@ -19,8 +18,7 @@ pub fn hand_in(layout: &Layout, commands: &[Command]) -> Result<()> {
     if commands.is_empty() {
         return Ok(());
     }
-    let kind = formats::kind_for_version(COMMAND, version::of_cluster(layout.root())?);
-    publish(&layout.incoming(), kind, commands)?;
+    publish(&layout.incoming(), COMMAND, commands)?;
     Disk::default().sync_dir(&layout.incoming())
 }
 
@@ -46,26 +44,4 @@ pub fn decode(file: &Found, path: &Path) -> Result<Vec<Command>> {
         });
     }
     Ok(commands)
-}
-
-#[cfg(test)]
-#[allow(clippy::unwrap_used)]
-mod tests {
-    use files::disk;
-    use plan::JobId;
-
-    use super::*;
-    use crate::testing::cluster;
-
-    #[test]
-    fn commands_have_the_format_of_the_cluster_version() {
-        for (cluster_version, format) in [(3, 4), (4, 4), (5, 5)] {
-            let (_dir, layout) = cluster();
-            version::simulate(layout.root(), cluster_version).unwrap();
-            hand_in(&layout, &[Command::Clear { job: JobId(1), tasks: None }]).unwrap();
-            let name = disk::names(&layout.incoming()).unwrap().remove(0);
-            let text = std::fs::read_to_string(layout.incoming().join(name)).unwrap();
-            assert!(text.starts_with(&format!("brickyard command {format} ")), "{text}");
-        }
-    }
 }

@@ -107,8 +107,8 @@ fn locate(directory: &Path) -> Result<(PathBuf, PathBuf)> {
             Ok((top.join(SNAPSHOTS), below.to_owned()))
         }
         _ => refuse(format!(
-            "-snapshot needs a working directory in a volume, and {} is in none, or a real .snapshots hides the \
-             volume's snapshots on this mount; root makes a volume with `brickyard volume create`",
+            "-snapshot needs a working directory in a volume, and {} is in none, or this mount does not show the \
+             volume's snapshots; root makes a volume with `brickyard volume create`",
             directory.display()
         )),
     }

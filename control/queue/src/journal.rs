@@ -225,33 +225,22 @@ pub struct Journal {
     len: u64,
     part: Part,
     next: u64,
-    /// The cluster version for which the part was begun.
-    cluster: u16,
 }
 
 impl Journal {
-    /// Begins a part whose first record will be `first`, in the format for a cluster version.
-    pub fn create(disk: &Disk, dir: &Path, part: Part, first: u64, cluster: u16) -> Result<Journal> {
+    /// Begins a part whose first record will be `first`.
+    pub fn create(disk: &Disk, dir: &Path, part: Part, first: u64) -> Result<Journal> {
         let path = dir.join(part.name());
         let file =
             OpenOptions::new().write(true).create_new(true).mode(0o644).open(&path).at("create", &path)?;
         let mut header = Vec::new();
-        let format = formats::beyond_readers(cluster);
+        let format = Some(formats::NEWEST);
         push_line(&mut header, &Header { journal: READERS_NEED, format, term: part.term, first })?;
         disk.write_at(&file, &path, 0, &header)?;
         disk.sync_data(&file, &path)?;
         disk.sync_dir(dir)?;
         let len = header.len() as u64;
-        Ok(Journal {
-            disk: disk.clone(),
-            dir: dir.to_path_buf(),
-            path,
-            file,
-            len,
-            part,
-            next: first,
-            cluster,
-        })
+        Ok(Journal { disk: disk.clone(), dir: dir.to_path_buf(), path, file, len, part, next: first })
     }
 
     /// Appends records; they are on stable storage when this returns. After an error this part must not be written again.
@@ -271,20 +260,8 @@ impl Journal {
 
     /// Begins the next part of the same term.
     pub fn next_part(&self) -> Result<Journal> {
-        self.next_part_for(self.cluster)
-    }
-
-    fn next_part_for(&self, cluster: u16) -> Result<Journal> {
         let part = Part { term: self.part.term, part: self.part.part + 1 };
-        Journal::create(&self.disk, &self.dir, part, self.next, cluster)
-    }
-
-    /// Goes on in a new part if the cluster version has another format.
-    pub fn follow_version(&mut self, cluster: u16) -> Result<()> {
-        if formats::for_version(cluster) > formats::for_version(self.cluster) {
-            *self = self.next_part_for(cluster)?;
-        }
-        Ok(())
+        Journal::create(&self.disk, &self.dir, part, self.next)
     }
 
     /// Which part this is.
@@ -319,11 +296,11 @@ mod tests {
     #[test]
     fn the_format_keeps_its_bytes() {
         let dir = tempfile::tempdir().unwrap();
-        let mut journal = Journal::create(&Disk::default(), dir.path(), FIRST, 121, 4).unwrap();
+        let mut journal = Journal::create(&Disk::default(), dir.path(), FIRST, 121).unwrap();
         journal.append(&[abandoned(121), abandoned(122)]).unwrap();
         let text = std::fs::read_to_string(dir.path().join("0000000003.000001")).unwrap();
         let lines: Vec<&str> = text.lines().collect();
-        assert_eq!(&lines[0][9..], r#"{"journal":4,"term":3,"first":121}"#);
+        assert_eq!(&lines[0][9..], r#"{"journal":4,"format":5,"term":3,"first":121}"#);
         assert_eq!(&lines[1][9..], r#"{"seq":121,"record":{"abandoned":{"job":121}}}"#);
         for line in lines {
             assert_eq!(line[..8], format!("{:08x}", crc32c::crc32c(&line.as_bytes()[9..])));
@@ -331,25 +308,9 @@ mod tests {
     }
 
     #[test]
-    fn the_finalization_begins_a_part_in_format_5() {
-        let dir = tempfile::tempdir().unwrap();
-        let mut journal = Journal::create(&Disk::default(), dir.path(), FIRST, 1, 3).unwrap();
-        [3, 4, 5, 5].into_iter().for_each(|cluster| journal.follow_version(cluster).unwrap());
-        let format_of = |part: Part| {
-            let text = std::fs::read_to_string(dir.path().join(part.name())).unwrap();
-            let header: Header = serde_json::from_str(&text[9..]).unwrap();
-            (header.journal, header.format)
-        };
-        assert_eq!(
-            Vec::from_iter(parts(dir.path()).unwrap().into_iter().map(format_of)),
-            [(4, None), (4, Some(5))]
-        );
-    }
-
-    #[test]
     fn a_torn_tail_is_cut_and_damage_before_it_is_refused() {
         let dir = tempfile::tempdir().unwrap();
-        let mut journal = Journal::create(&Disk::default(), dir.path(), FIRST, 1, 4).unwrap();
+        let mut journal = Journal::create(&Disk::default(), dir.path(), FIRST, 1).unwrap();
         let mut ends = vec![journal.len];
         for n in 1..=4 {
             journal.append(&[abandoned(n)]).unwrap();
@@ -376,7 +337,7 @@ mod tests {
     #[test]
     fn a_record_out_of_order_is_refused() {
         let dir = tempfile::tempdir().unwrap();
-        let mut journal = Journal::create(&Disk::default(), dir.path(), FIRST, 1, 4).unwrap();
+        let mut journal = Journal::create(&Disk::default(), dir.path(), FIRST, 1).unwrap();
         journal.append(&[abandoned(1)]).unwrap();
         journal.next = 3;
         journal.append(&[abandoned(3)]).unwrap();
@@ -386,7 +347,7 @@ mod tests {
     #[test]
     fn names_of_others_are_no_parts() {
         let dir = tempfile::tempdir().unwrap();
-        Journal::create(&Disk::default(), dir.path(), FIRST, 1, 4).unwrap();
+        Journal::create(&Disk::default(), dir.path(), FIRST, 1).unwrap();
         for other in ["README", "3.1", "0000000003.000001~", ".tmp.x"] {
             std::fs::write(dir.path().join(other), b"x").unwrap();
         }

@@ -30,7 +30,7 @@ pub mod accounting;
 pub mod altered;
 pub mod claims;
 pub mod editor;
-pub mod formats;
+mod formats;
 pub mod grant;
 pub mod heartbeat;
 pub mod inbox;

@@ -1,13 +1,14 @@
 //! The list of master processes, `brickyard master status` and `brickyard master step-down`.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use files::clock::now_ms;
 use files::disk::{self, Disk};
 use files::layout::Layout;
 use files::sealed::{self, MESSAGE_MAX};
-use files::{Error, Result, request, version};
+use files::{At, Error, Result, request, version};
 use ha::failover::Failover;
 use ha::presence::{self, Presence};
 use serde::Serialize;
@@ -22,6 +23,12 @@ const STEP_DOWN: &str = "step-down";
 /// How long [`step_down`] waits for the next master.
 const TAKEOVER_WITHIN: Duration = Duration::from_secs(30);
 const CHECK_EVERY: Duration = Duration::from_millis(50);
+/// A standby touches its entry at this interval.
+const TOUCH_EVERY: Duration = Duration::from_secs(5);
+/// The protocol version from which it does.
+const TOUCHES_SINCE: u16 = 6;
+/// A master whose last sign of progress is this old has missed two.
+const HUNG_AFTER_S: u64 = 12;
 
 /// A master process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -53,14 +60,26 @@ pub struct Status {
     pub active: Option<Leader>,
     /// The other master processes.
     pub standbys: Vec<Process>,
+    /// The processes among those that make no progress. This depends on two hosts' clocks.
+    pub hung: Vec<Process>,
     /// What is wrong with `failover.toml`.
     pub settings_error: Option<String>,
 }
 
-/// This master's entries in `master/processes`: `HOST.PID`, and `HOST.PID.vN` with its protocol version. Release 0.2.0
-/// has only the first, and ignores the second.
+impl Status {
+    /// The active master, unless it hangs.
+    pub fn working(&self) -> Option<&Leader> {
+        self.active.as_ref().filter(|active| !self.hung.contains(&active.process))
+    }
+}
+
+/// This master's entries in `master/processes`: `HOST.PID`, and `HOST.PID.vN` with its protocol version.
 #[derive(Debug)]
-pub struct Registration([Presence; 2]);
+pub struct Registration {
+    version: Presence,
+    process: Presence,
+    touched: Instant,
+}
 
 impl Registration {
     /// Enters this process, and removes the entries of those that have ended.
@@ -69,12 +88,18 @@ impl Registration {
         presence::sweep(&dir)?;
         // The version comes first, so that no reader takes this process for an old one.
         let version = Presence::enter(dir.join(format!("{name}.v{}", version::PROGRAM)))?;
-        Ok(Registration([version, Presence::enter(dir.join(name))?]))
+        Ok(Registration { version, process: Presence::enter(dir.join(name))?, touched: Instant::now() })
     }
 
-    /// Enters again if the entries were lost with the mount's session.
+    /// Enters again if the entries were lost with the mount's session, and shows that this process makes progress.
     pub fn renew(&mut self) -> Result<()> {
-        self.0.iter_mut().try_for_each(Presence::renew)
+        self.version.renew()?;
+        self.process.renew()?;
+        if self.touched.elapsed() >= TOUCH_EVERY {
+            self.process.touch()?;
+            self.touched = Instant::now();
+        }
+        Ok(())
     }
 }
 
@@ -117,6 +142,10 @@ pub fn is_asked_to_step_down(layout: &Layout, term: u64) -> Result<bool> {
     Ok(asked.is_some_and(|asked| asked.bytes.trim_ascii() == term.to_string().as_bytes()))
 }
 
+fn age_s(written_s: i64) -> u64 {
+    (now_ms() / 1000 - written_s).try_into().unwrap_or(0)
+}
+
 /// Finds the masters. Any user may ask.
 ///
 /// # Errors
@@ -124,20 +153,31 @@ pub fn is_asked_to_step_down(layout: &Layout, term: u64) -> Result<bool> {
 pub fn status(root: &Path) -> Result<Status> {
     let layout = Layout::new(root);
     layout.cluster_id()?;
-    let mut standbys: Vec<_> = processes(&layout)?.into_iter().map(|(process, _)| process).collect();
+    let all = processes(&layout)?;
+    let mut standbys = Vec::from_iter(all.iter().map(|(process, _)| process.clone()));
     let mut leader = None;
+    let mut hung = Vec::new();
     if let Some(Active { host, pid, term, since_ms, .. }) = active(&layout)? {
         let process = Process { host, pid };
         if standbys.contains(&process) && !is_asked_to_step_down(&layout, term)? {
             standbys.retain(|other| *other != process);
             let written_s = disk::read_bounded(&layout.master().join(ACTIVE), MESSAGE_MAX)?.mtime_s;
-            let heartbeat_age_s = (now_ms() / 1000 - written_s).try_into().unwrap_or(0);
+            let heartbeat_age_s = age_s(written_s);
+            hung.extend((heartbeat_age_s >= HUNG_AFTER_S).then(|| process.clone()));
             leader = Some(Leader { process, term, since_ms, heartbeat_age_s });
         }
+    }
+    for (process, _) in
+        all.iter().filter(|(process, version)| *version >= TOUCHES_SINCE && standbys.contains(process))
+    {
+        let entry = layout.master_processes().join(format!("{}.{}", process.host, process.pid));
+        let touched = disk::optional(entry.metadata().at("stat", &entry))?;
+        hung.extend(touched.filter(|meta| age_s(meta.mtime()) >= HUNG_AFTER_S).map(|_| process.clone()));
     }
     Ok(Status {
         active: leader,
         standbys,
+        hung,
         settings_error: Failover::load(&layout).err().map(|e| e.to_string()),
     })
 }

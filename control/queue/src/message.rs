@@ -10,7 +10,7 @@ use plan::{Command, Exit, RunKey};
 use serde::{Deserialize, Serialize};
 
 use crate::grant::Grant;
-pub use crate::paths::{JOB_PREFIX, LOCK_SUFFIX};
+pub use crate::paths::LOCK_SUFFIX;
 
 /// Start of a command's name in `incoming`.
 pub const COMMAND_PREFIX: &str = "cmd.";
@@ -91,7 +91,7 @@ impl ReportName {
     }
 }
 
-/// Agent to master, about a run that an earlier release has assigned below cluster version 4.
+/// A single report, which only a stored control directory can have.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Report {
@@ -170,13 +170,13 @@ pub struct HostStatus {
     #[serde(skip_serializing_if = "is_default")]
     pub hardware: Hardware,
     /// Where other hosts reach it for VXLANs and migrations.
-    pub address: Option<std::net::Ipv4Addr>,
+    pub address: Option<std::net::IpAddr>,
     /// The agent's latest sample.
     pub metrics: crate::sample::Sample,
     /// The rest of its latest measurements.
     #[serde(skip_serializing_if = "plan::request::is_default")]
     pub details: crate::sample::Details,
-    /// The agent's protocol version. Release 0.2.0 states none.
+    /// The agent's protocol version.
     pub protocol: Option<u16>,
 }
 

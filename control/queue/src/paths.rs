@@ -102,7 +102,7 @@ pub trait QueuePaths: Borrow<Layout> {
         self.jobs().join("incoming")
     }
 
-    /// A submission that an earlier release has made below cluster version 4, until the master takes it.
+    /// Where a stored control directory can have a submission, until the migration takes it.
     fn submitted(&self, job: JobId) -> PathBuf {
         self.incoming().join(format!("{JOB_PREFIX}{job}"))
     }

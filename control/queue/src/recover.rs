@@ -44,12 +44,14 @@ pub struct Follower {
 impl Follower {
     /// A follower that also notices a rollback before its first successful read.
     pub fn from_now(layout: &Layout) -> Result<Follower> {
-        let is_rolled_back = rollback::is_pending(layout.root())?;
-        Ok(Follower { state: None, rollbacks: rollback::count(layout.root())?, is_rolled_back })
+        let rollbacks = rollback::count(layout.root())?;
+        Ok(Follower { state: None, rollbacks, is_rolled_back: rollback::is_pending(layout.root())? })
     }
 
     /// The queue as it is now. Safe beside a working master.
     pub fn catch_up(&mut self, layout: &Layout) -> Result<&Recovered> {
+        // In this order, a rollback that was noted has also been rebuilt, and the files are the new ones.
+        self.note_rollbacks(layout)?;
         rollback::check_rebuilt(layout.root())?;
         let state = self.read(layout)?;
         Ok(&self.state.insert(state).0)
@@ -61,15 +63,21 @@ impl Follower {
         for part in journal::parts(&layout.journal())? {
             journal::make_durable(disk, &layout.journal(), part)?;
         }
+        self.note_rollbacks(layout)?;
         Ok(self.read(layout)?.0)
     }
 
-    fn read(&mut self, layout: &Layout) -> Result<(Recovered, Option<Cursor>)> {
+    /// Forgets the queue if the namespace was rolled back since the last call.
+    fn note_rollbacks(&mut self, layout: &Layout) -> Result<()> {
         let count = rollback::count(layout.root())?.unwrap_or(0);
         if self.rollbacks.replace(count).is_some_and(|before| before != count) {
             self.state = None;
             self.is_rolled_back = true;
         }
+        Ok(())
+    }
+
+    fn read(&mut self, layout: &Layout) -> Result<(Recovered, Option<Cursor>)> {
         if let Some((mut found, Some(cursor))) = self.state.take() {
             match advance(layout, &mut found, Some(cursor)) {
                 Ok(cursor) => return Ok((found, cursor)),
@@ -165,13 +173,13 @@ mod tests {
         let (_dir, layout) = cluster();
         let disk = Disk::default();
         let dir = layout.journal();
-        let mut one = Journal::create(&disk, &dir, Part { term: 1, part: 1 }, 1, 4).unwrap();
+        let mut one = Journal::create(&disk, &dir, Part { term: 1, part: 1 }, 1).unwrap();
         one.append(&[abandoned(1), abandoned(2)]).unwrap();
         let path = dir.join("0000000001.000001");
         let mut bytes = std::fs::read(&path).unwrap();
         bytes.extend_from_slice(b"0badc0de {\"seq\":3,\"rec");
         std::fs::write(&path, bytes).unwrap();
-        let mut two = Journal::create(&disk, &dir, Part { term: 2, part: 1 }, 3, 4).unwrap();
+        let mut two = Journal::create(&disk, &dir, Part { term: 2, part: 1 }, 3).unwrap();
         two.append(&[abandoned(7)]).unwrap();
         let mut three = two.next_part().unwrap();
         three.append(&[abandoned(8)]).unwrap();
@@ -189,14 +197,14 @@ mod tests {
         let (_dir, layout) = cluster();
         let (disk, dir, mut follower) = (Disk::default(), layout.journal(), Follower::default());
         let mut accepted = || follower.catch_up(&layout).unwrap().queue.accepted.iter().collect::<Vec<_>>();
-        let mut one = Journal::create(&disk, &dir, Part { term: 1, part: 1 }, 1, 4).unwrap();
+        let mut one = Journal::create(&disk, &dir, Part { term: 1, part: 1 }, 1).unwrap();
         one.append(&[abandoned(1)]).unwrap();
         assert_eq!(accepted(), [1]);
         let durable = std::fs::read(dir.join(one.part().name())).unwrap();
         one.append(&[abandoned(2)]).unwrap();
         assert_eq!(accepted(), [1, 2]);
         std::fs::write(dir.join(one.part().name()), durable).unwrap();
-        let mut two = Journal::create(&disk, &dir, Part { term: 2, part: 1 }, 2, 4).unwrap();
+        let mut two = Journal::create(&disk, &dir, Part { term: 2, part: 1 }, 2).unwrap();
         two.append(&[abandoned(5)]).unwrap();
         assert_eq!(accepted(), [1, 5]);
         two.append(&[abandoned(6)]).unwrap();
@@ -210,7 +218,7 @@ mod tests {
     fn a_missing_part_is_noticed() {
         let (_dir, layout) = cluster();
         let disk = Disk::default();
-        let mut one = Journal::create(&disk, &layout.journal(), Part { term: 1, part: 1 }, 1, 4).unwrap();
+        let mut one = Journal::create(&disk, &layout.journal(), Part { term: 1, part: 1 }, 1).unwrap();
         one.append(&[abandoned(1)]).unwrap();
         let mut two = one.next_part().unwrap();
         two.append(&[abandoned(2)]).unwrap();

@@ -221,7 +221,6 @@ mod tests {
         let view = View {
             vms: Default::default(),
             layout: Layout::new("/".as_ref()),
-            cluster_version: files::version::PROGRAM,
             settings: bench.settings,
             queue: bench.queue,
             incoming: Default::default(),

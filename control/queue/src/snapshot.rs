@@ -12,7 +12,7 @@ use std::sync::{Arc, mpsc};
 use files::disk::{self, Disk};
 use files::layout::Layout;
 use files::sealed::{self, Kind};
-use files::{Error, Result, shown, version};
+use files::{Error, Result, shown};
 use plan::allocation::{History, QueueSwitches};
 use plan::{Job, Queue, Ranges, Request};
 use serde::{Deserialize, Serialize};
@@ -64,7 +64,7 @@ pub struct Snapshot {
 
 /// Publishes a snapshot, durably.
 pub fn publish<'a>(disk: &Disk, layout: &Layout, term: u64, seq: u64, queue: &'a Queue) -> Result<()> {
-    let format = formats::beyond_readers(version::of_cluster(layout.root())?);
+    let format = Some(formats::NEWEST);
     let (mut requests, mut places) = (Vec::new(), HashMap::new());
     let place_of = |job: &'a Job| {
         *places.entry(&*job.new.request).or_insert_with(|| {
@@ -160,9 +160,9 @@ fn parse_job(line: &str, requests: &[Arc<Request>]) -> Result<Job, String> {
 
 /// Gives each job to `take`, in any order. A second thread parses most of a long queue meanwhile.
 fn parse_jobs(lines: &[&str], requests: &[Arc<Request>], mut take: impl FnMut(Job)) -> Result<(), String> {
-    let chunks = std::sync::Mutex::new(lines.chunks(CHUNK));
+    let chunks = parking_lot::Mutex::new(lines.chunks(CHUNK));
     let parse_next = || {
-        let chunk = chunks.lock().ok()?.next()?;
+        let chunk = chunks.lock().next()?;
         Some(chunk.iter().map(|line| parse_job(line, requests)).collect::<Result<Vec<Job>, String>>())
     };
     std::thread::scope(|scope| {
@@ -205,15 +205,12 @@ mod tests {
         let switch = Switch::Disabled(true);
         bench.command(0, &Command::Switch { queue: "all.q".into(), host: Some("h".into()), switch }).unwrap();
         (0..3 * CHUNK).for_each(|count| _ = bench.ask(0, &format!("h_rt={}", 1 + count % 7)));
-        for cluster in [4, 5] {
-            version::simulate(dir.path(), cluster).unwrap();
-            publish(&Disk::default(), &layout, 4, 17, &bench.queue).unwrap();
-            let text = std::fs::read_to_string(layout.jobs().join(NAME)).unwrap();
-            assert!(text.starts_with("brickyard state 4 "));
-            assert_eq!(text.contains(r#""format":5"#), cluster == 5);
-            let loaded = load(&layout).unwrap();
-            assert_eq!((loaded.term, loaded.seq, &loaded.queue), (4, 17, &bench.queue));
-        }
+        publish(&Disk::default(), &layout, 4, 17, &bench.queue).unwrap();
+        let text = std::fs::read_to_string(layout.jobs().join(NAME)).unwrap();
+        assert!(text.starts_with("brickyard state 4 "));
+        assert!(text.contains(r#""format":5"#));
+        let loaded = load(&layout).unwrap();
+        assert_eq!((loaded.term, loaded.seq, &loaded.queue), (4, 17, &bench.queue));
     }
 
     #[test]

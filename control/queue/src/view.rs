@@ -13,7 +13,7 @@ use files::drop_box::Request;
 use files::layout::Layout;
 use files::names::HostNames;
 use files::sealed::MESSAGE_MAX;
-use files::{At, Error, Result, disk, users, version};
+use files::{At, Error, Result, disk, users};
 use plan::accounting::deletion_line;
 use plan::config::settings::Settings;
 use plan::ids::plain_number;
@@ -66,9 +66,9 @@ fn if_own<T>(path: &Path, read: impl FnOnce() -> Result<T>) -> Result<Option<T>>
 }
 
 /// The commands in a file of the caller, with the uid of their sender.
-fn read_commands(layout: &Layout, path: &Path) -> Result<Option<(u32, Vec<Command>)>> {
+fn read_commands(path: &Path) -> Result<Option<(u32, Vec<Command>)>> {
     if_own(path, || {
-        let file = Request::read(layout, path, MESSAGE_MAX)?.file;
+        let file = Request::read(path, MESSAGE_MAX)?.file;
         Ok((file.uid, inbox::decode(&file, path)?))
     })
 }
@@ -94,8 +94,6 @@ fn read_claim(layout: &Layout, keys: &mut Keys, id: JobId) -> Result<Option<NewJ
 pub struct View {
     /// The control directory.
     pub layout: Layout,
-    /// The cluster version.
-    pub cluster_version: u16,
     /// The settings in force.
     pub settings: Settings,
     /// The journaled queue, with the readable incoming files applied.
@@ -114,14 +112,13 @@ impl View {
         // Read `incoming` first: a file that the master accepts between the two reads then appears in one of them.
         let mut commands = Vec::new();
         for name in disk::names(&layout.incoming())?.iter().filter(|name| name.starts_with(COMMAND_PREFIX)) {
-            commands.extend(read_commands(&layout, &layout.incoming().join(name))?);
+            commands.extend(read_commands(&layout.incoming().join(name))?);
         }
         let claims = disk::names(&layout.ids())?;
         let recovered = recover::view(&layout)?;
         let mut view = View {
             queue: recovered.queue,
             lines: recovered.ledgers.into_iter().map(|(_, ledger)| ledger.line).collect(),
-            cluster_version: version::of_cluster(layout.root())?,
             layout,
             settings,
             incoming: BTreeSet::new(),
@@ -210,15 +207,7 @@ impl View {
     /// The planner's input at the present time.
     pub fn world<'a>(&'a self, hosts: &'a Hosts, groups: &'a Groups) -> World<'a> {
         let vms = self.vms.get().map_or(&[][..], Vec::as_slice);
-        World {
-            queue: &self.queue,
-            settings: &self.settings,
-            hosts,
-            vms,
-            groups,
-            now_ms: now_ms(),
-            cluster_version: self.cluster_version,
-        }
+        World { queue: &self.queue, settings: &self.settings, hosts, vms, groups, now_ms: now_ms() }
     }
 
     /// The reasons why a job waits, one a line.

@@ -17,10 +17,10 @@ use std::time::{Duration, Instant};
 use files::{Stop, WarnOnce};
 use ha::held::Tenure;
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
+    Emitable, NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
 };
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::address::{AddressAttribute, AddressMessage, CacheInfo};
+use netlink_packet_route::address::{AddressAttribute, AddressCacheInfo, AddressMessage};
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::LinkAddr;
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
@@ -129,7 +129,8 @@ impl Placement {
 
     /// Adds the address, or renews its lifetime.
     fn renew(&self) -> io::Result<()> {
-        let (mut message, mut lifetime) = (self.message(), CacheInfo::default());
+        let mut message = self.message();
+        let mut lifetime = AddressCacheInfo::default();
         (lifetime.ifa_valid, lifetime.ifa_preferred) = (LIFETIME_S, LIFETIME_S);
         message.attributes.push(AddressAttribute::CacheInfo(lifetime));
         ask_kernel(RouteNetlinkMessage::NewAddress(message), NLM_F_CREATE | NLM_F_REPLACE)
@@ -187,9 +188,8 @@ impl Placement {
 fn ask_kernel(message: RouteNetlinkMessage, flags: u16) -> io::Result<()> {
     let mut request = NetlinkMessage::from(message);
     request.header.flags = NLM_F_REQUEST | NLM_F_ACK | flags;
-    request.finalize();
-    let mut bytes = vec![0; request.buffer_len()];
-    request.serialize(&mut bytes);
+    let mut bytes = Vec::new();
+    request.emit(&mut bytes).map_err(io::Error::other)?;
     // Protocol 0 is NETLINK_ROUTE, and a socket that is not connected sends to the kernel.
     let socket =
         rustix::net::socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, None)?;
@@ -198,7 +198,7 @@ fn ask_kernel(message: RouteNetlinkMessage, flags: u16) -> io::Result<()> {
     let len = rustix::io::read(&socket, &mut reply)?;
     match NetlinkMessage::<RouteNetlinkMessage>::deserialize(&reply[..len]).map_err(io::Error::other)?.payload
     {
-        NetlinkPayload::Error(error) if error.code.is_some() => Err(error.to_io()),
+        NetlinkPayload::Error(error) if !error.is_ack() => Err(error.to_io()),
         _ => Ok(()),
     }
 }

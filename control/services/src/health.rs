@@ -1,11 +1,12 @@
 //! The health check of a running command. It has a thread, because a check may take seconds.
 
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use files::Stop;
 use ha::hook;
+use parking_lot::Mutex;
 
 use crate::spec::Health;
 
@@ -32,7 +33,7 @@ impl Checker {
     pub fn start(health: Health, variables: Vec<(String, String)>) -> io::Result<Checker> {
         let checker = Checker { verdict: Arc::new(Mutex::new(Verdict::Starting)), done: Stop::new() };
         let (verdict, done) = (checker.verdict.clone(), checker.done.clone());
-        let set = move |new| *verdict.lock().unwrap_or_else(PoisonError::into_inner) = new;
+        let set = move |new| *verdict.lock() = new;
         std::thread::Builder::new()
             .name("health".into())
             .spawn(move || check(&health, &variables, &done, set))?;
@@ -40,7 +41,7 @@ impl Checker {
     }
 
     pub fn verdict(&self) -> Verdict {
-        self.verdict.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.verdict.lock().clone()
     }
 }
 
@@ -84,10 +85,8 @@ mod tests {
         let health =
             Health { command, interval: Duration::ZERO, timeout: hook::TIME_LIMIT, failures: 2, start };
         let (seen, calls) = (Mutex::new(Vec::new()), dir.path().join("calls").display().to_string());
-        check(&health, &[("CALLS".into(), calls)], &Stop::new(), |verdict| {
-            seen.lock().unwrap().push(verdict)
-        });
-        seen.into_inner().unwrap()
+        check(&health, &[("CALLS".into(), calls)], &Stop::new(), |verdict| seen.lock().push(verdict));
+        seen.into_inner()
     }
 
     #[test]

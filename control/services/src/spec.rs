@@ -20,7 +20,7 @@ const INSTANCES_MAX: u32 = 64;
 #[serde(deny_unknown_fields)]
 pub(crate) struct Spec {
     command: Words,
-    user: Option<String>,
+    pub user: Option<String>,
     directory: Option<PathBuf>,
     #[serde(default)]
     pub environment: BTreeMap<String, String>,

@@ -78,6 +78,11 @@ pub struct Status {
 }
 
 impl Status {
+    /// The user that it runs as, if its definition names one.
+    pub fn user(&self) -> Option<&str> {
+        self.spec.as_ref()?.user.as_deref()
+    }
+
     /// How many instances are up.
     #[must_use]
     pub fn up(&self) -> usize {

@@ -80,7 +80,8 @@ impl Machines {
             };
             let address = address
                 .ok_or_else(|| format!("the address pool of the network {} is empty", network.name))?;
-            Ok(Card { network: network.clone(), address })
+            let network = if new.site.has_ipv6() { network.over_ipv6() } else { network.clone() };
+            Ok(Card { network, address })
         };
         networks.into_iter().zip(chosen).enumerate().map(card).collect()
     }
@@ -136,10 +137,10 @@ mod tests {
         {
             std::fs::write(dir.path().join("nodes").join(file), text).unwrap();
         }
-        site.refresh(&layout, [Ipv4Addr::new(10, 9, 0, 5)].into_iter()).unwrap();
+        site.refresh(&layout, [Ipv4Addr::new(10, 9, 0, 5).into()].into_iter()).unwrap();
         assert_eq!(last_bytes(&define(&mut machines, &site, "a", &["n"], &[]).unwrap()), [6]);
         assert!(define(&mut machines, &site, "b", &["n"], &[3]).unwrap_err().contains("in use"));
-        site.refresh(&layout, [Ipv4Addr::new(10, 9, 0, 6)].into_iter()).unwrap();
+        site.refresh(&layout, [Ipv4Addr::new(10, 9, 0, 6).into()].into_iter()).unwrap();
         assert_eq!(last_bytes(&define(&mut machines, &site, "a", &["n"], &[]).unwrap()), [6]);
         site.floating.insert(Ipv4Addr::new(10, 9, 0, 5));
         assert_eq!(last_bytes(&define(&mut machines, &site, "b", &["n"], &[]).unwrap()), [7]);

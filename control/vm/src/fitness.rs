@@ -59,7 +59,7 @@ impl Vm {
         hosts.get(&self.run.as_ref()?.host)?.virtualization.as_ref()
     }
 
-    /// What its next run has to use. A run of release 0.2.0 reports none, so its host's answer counts.
+    /// What its next run has to use. Until its run has reported one, its host's answer counts.
     fn next_accelerator(&self, hosts: &Hosts) -> Accelerator {
         let wanted = self.hypervisor.accelerator;
         let reported = self.run.as_ref().and_then(|run| run.accelerator);

@@ -18,9 +18,9 @@
 //! | `job` | the owner | a batch job inside a VM |
 //!
 //! 1. At most one QEMU can write a VM's disk. Each run has a guarded lock, and the master fences a run before it
-//!    assigns the next. In a migration one exclusive creation decides which side goes on. `hosts_vms`
+//!    assigns the next. In a migration one exclusive creation decides which side goes on. `slow::vms::failover`
 //! 2. Only the owner's processes open a VM's disk, and QEMU never runs as root. `vms::users_are_kept_apart`
-//! 3. A VM depends on neither agent nor master once it runs. `hosts_vms`
+//! 3. A VM depends on neither agent nor master once it runs. `slow::vms::failover`
 
 mod access;
 mod addresses;
@@ -60,8 +60,3 @@ pub use client::set::Change;
 pub use client::status::{Condition, Status};
 pub use snapshot::{GuestState, Snapshot};
 pub use spec::Template;
-
-/// Makes one word for a POSIX shell.
-pub fn quote(word: &str) -> String {
-    format!("'{}'", word.replace('\'', r"'\''"))
-}

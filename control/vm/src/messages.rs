@@ -10,7 +10,7 @@
 //! machines/deleted/              directories that the master is removing
 //! ```
 
-use std::net::SocketAddrV4;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -109,7 +109,7 @@ pub struct Assignment {
     /// QEMU's versioned machine type, if the run must use a certain one.
     pub machine: Option<String>,
     /// The host's address, at which it receives a guest.
-    pub address: Option<std::net::Ipv4Addr>,
+    pub address: Option<std::net::IpAddr>,
     /// What the supervisor is to do now.
     pub order: Order,
     /// The timeout of the run's lock.
@@ -157,7 +157,7 @@ pub struct Report {
     /// Why the run has fallen back to emulation.
     #[serde(default, skip_serializing_if = "is_default")]
     pub emulation_reason: Option<String>,
-    /// The supervisor is newer than release 0.2.0.
+    /// Always true. The programs of release 0.4.0 require it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_current: bool,
     /// Set once the run is over.
@@ -166,7 +166,7 @@ pub struct Report {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Invitation {
-    pub address: SocketAddrV4,
+    pub address: SocketAddr,
     /// The pre-shared key for TLS, in hexadecimal.
     pub key: String,
 }

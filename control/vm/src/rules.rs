@@ -2,6 +2,7 @@
 //!
 //! 1. No address is given out twice. `addresses_are_unique_and_come_back`
 //! 2. A VM restarts by itself only if it has `ha`, has run, and has ended by a fault. `only_ha_restarts_after_a_fault`
+//!    One with `autostart` waits for the host that it was lost with. `autostart_waits_for_its_host`
 //! 3. No start and no new setting ends a lifetime. `a_start_never_deletes_a_vm`
 //! 4. The end of a lifetime deletes no protected VM. `a_protected_vm_outlives_its_lifetime`
 //! 5. A restart stops a guest only if its new settings are accepted. `a_refused_restart_leaves_the_guest_running`
@@ -48,7 +49,7 @@ pub struct Definition<'a> {
 impl Machines {
     /// Records a VM or its new `vm.toml`, and sets the goal if `start` is true.
     ///
-    /// A VM that has a run keeps its hardware. Without `start`, it takes the new lifetime and protection if the whole
+    /// A VM that has a run keeps its hardware. Without `start`, it takes the new lifetime, protection and `autostart` if the whole
     /// file would be accepted at its next start.
     ///
     /// # Errors
@@ -71,6 +72,7 @@ impl Machines {
             let next = self.redefined(name, vm.clone(), new, settings, now_ms)?;
             self.check_limits(name, &next, limits)?;
             (vm.expires_ms, vm.is_expired, vm.protected) = (next.expires_ms, next.is_expired, next.protected);
+            vm.spec.autostart = next.spec.autostart;
         } else {
             if vm.run.is_none() {
                 vm = self.redefined(name, vm, new, settings, now_ms)?;
@@ -79,6 +81,7 @@ impl Machines {
                 check_lifetime(vm.expires_ms, now_ms)?;
                 (vm.goal, vm.has_run, vm.failed, vm.avoid) = (Goal::Running, false, false, None);
                 vm.restart = false;
+                vm.returns_to = None;
                 vm.note.clear();
             }
             self.check_limits(name, &vm, limits)?;
@@ -213,6 +216,11 @@ fn check_lifetime(expires_ms: Option<i64>, now_ms: i64) -> Result<(), String> {
 }
 
 impl Vm {
+    /// The host, pattern or group on which it has to be placed, if any.
+    pub fn wanted_host(&self) -> Option<&str> {
+        self.returns_to.as_deref().or(self.spec.host.as_deref().filter(|_| !self.has_run))
+    }
+
     /// Whether it needs a host.
     pub fn is_waiting(&self) -> bool {
         self.goal == Goal::Running && self.run.is_none()
@@ -305,6 +313,8 @@ impl Vm {
         (self.note, self.avoid) = (note, Some(host));
         if self.spec.ha && self.has_run {
             self.not_before_ms = now_ms + pause_ms;
+        } else if self.spec.autostart && self.has_run && matches!(end, End::Lost(_)) {
+            self.returns_to = self.avoid.take();
         } else {
             (self.goal, self.failed) = (Goal::Stopped, true);
         }
@@ -441,6 +451,19 @@ mod tests {
         only(&mut machines).ended(&End::PowerCut, 0);
         let vm = only(&mut machines);
         assert_eq!((vm.restart, vm.power_cut, vm.note.as_str()), (false, true, POWER_CUT));
+    }
+
+    #[test]
+    fn autostart_waits_for_its_host() {
+        for (end, host) in
+            [(End::Lost("its host is down".into()), Some("a")), (End::Failed("crash".into()), None)]
+        {
+            let spec = Spec { autostart: true, ..spec() };
+            let run = Run { host: "a".into(), ..Run::default() };
+            let mut vm = Vm { spec, has_run: true, goal: Goal::Running, run: Some(run), ..Vm::default() };
+            vm.ended(&end, 0);
+            assert_eq!((vm.is_waiting(), vm.wanted_host()), (host.is_some(), host));
+        }
     }
 
     #[test]

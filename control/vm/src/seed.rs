@@ -148,7 +148,7 @@ impl<'a> Seed<'a> {
 
     fn files(&self) -> Vec<(&'static str, String)> {
         let network = self.network_config().to_string();
-        // Release 0.2.0 derives the ID in this way at every start, and may start the VM next.
+        // A stored VM may have no ID. It keeps this one, because another would make cloud-init run again.
         let instance = self.instance_id.clone().unwrap_or_else(|| {
             let digest = blake3::hash(network.as_bytes()).to_hex();
             format!("{}-{}-{:.8}", self.hostname, self.identity, digest.as_str())

@@ -1,7 +1,7 @@
 //! The addresses of the machines around the VMs, which `addresses` gives to no card.
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant, SystemTime};
 
 use files::layout::Layout;
@@ -21,9 +21,9 @@ pub struct Site {
     /// The cluster's ID.
     pub(crate) cluster: String,
     /// The addresses of the listed nodes and their management controllers.
-    nodes: BTreeSet<Ipv4Addr>,
+    nodes: BTreeSet<IpAddr>,
     /// The addresses that the agents report.
-    hosts: BTreeSet<Ipv4Addr>,
+    hosts: BTreeSet<IpAddr>,
     /// The floating addresses of the services.
     pub floating: BTreeSet<Ipv4Addr>,
     /// When the nodes were read, and the modification time of their directory then.
@@ -33,13 +33,13 @@ pub struct Site {
 /// The addresses in a node's file, which the crate `nodes` owns.
 #[derive(Deserialize)]
 struct Node {
-    address: Ipv4Addr,
+    address: IpAddr,
     bmc: Option<String>,
 }
 
 impl Site {
     /// Takes the hosts' addresses, and reads those of the nodes if they may have changed.
-    pub fn refresh(&mut self, layout: &Layout, hosts: impl Iterator<Item = Ipv4Addr>) -> Result<()> {
+    pub fn refresh(&mut self, layout: &Layout, hosts: impl Iterator<Item = IpAddr>) -> Result<()> {
         self.hosts = hosts.collect();
         let dir = layout.root().join("nodes");
         let modified = disk::optional(dir.metadata().and_then(|found| found.modified()).at("stat", &dir))?;
@@ -51,7 +51,7 @@ impl Site {
             match text_file::read(&path).and_then(|text| text_file::parse(&text, &path)) {
                 Ok(Node { address, bmc }) => {
                     nodes.insert(address);
-                    nodes.extend(bmc.and_then(|bmc| bmc.parse::<Ipv4Addr>().ok()));
+                    nodes.extend(bmc.and_then(|bmc| bmc.parse::<IpAddr>().ok()));
                 }
                 Err(error) if error.is_outage() => return Err(error),
                 // The inventory ignores such a node too, and `node list` says so.
@@ -65,9 +65,14 @@ impl Site {
 
     /// Whether a machine other than the VM with the cards `own` has this address. A guest can run an agent itself.
     pub(crate) fn has(&self, address: Ipv4Addr, own: &[Card]) -> bool {
-        self.nodes.contains(&address)
+        self.nodes.contains(&address.into())
             || self.floating.contains(&address)
-            || (self.hosts.contains(&address) && own.iter().all(|card| card.address != address))
+            || (self.hosts.contains(&address.into()) && own.iter().all(|card| card.address != address))
+    }
+
+    /// Whether VXLANs run over IPv6.
+    pub(crate) fn has_ipv6(&self) -> bool {
+        self.hosts.iter().any(IpAddr::is_ipv6)
     }
 
     /// The numbers that a DHCP card tries in turn.

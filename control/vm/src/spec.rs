@@ -23,6 +23,8 @@ use crate::qemu::{CDROMS_MAX, processor};
 pub(crate) const FILE: &str = "vm.toml";
 /// The format version of `vm.toml`. Version 2 adds keys, whose defaults are the behaviour of version 1.
 pub(crate) const VERSION: u32 = 2;
+/// The version of a `vm.toml` with `autostart`.
+const WITH_AUTOSTART: u32 = 3;
 const MEMORY_MIN: Size = Size::mib(64);
 const UEFI_MEMORY_MIN: Size = Size::mib(128);
 const CPUS_MAX: u32 = 255;
@@ -70,6 +72,8 @@ pub struct Template {
     pub placement: Option<Placement>,
     /// Restart it elsewhere when its host dies.
     pub ha: Option<bool>,
+    /// Start it again on its host when that returns.
+    pub autostart: Option<bool>,
     /// A file for cloud-init.
     pub user_data: Option<PathBuf>,
     /// Files with public SSH keys.
@@ -132,6 +136,7 @@ impl Template {
             requires: self.requires.or(other.requires),
             placement: self.placement.or(other.placement),
             ha: self.ha.or(other.ha),
+            autostart: self.autostart.or(other.autostart),
             user_data: self.user_data.or(other.user_data),
             ssh_keys: self.ssh_keys.or(other.ssh_keys),
             order: self.order.or(other.order),
@@ -203,17 +208,23 @@ pub struct Spec {
     /// Whether it is protected from deletion.
     #[serde(default, skip_serializing_if = "is_default")]
     pub protected: bool,
+    /// Whether it starts again on its host after that has failed and returned. With `ha` it does not wait for that.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub autostart: bool,
 }
 
 impl Spec {
     /// The text of its `vm.toml`.
     pub fn to_toml(&self) -> Result<String> {
-        text_file::to_toml(&Spec { version: VERSION, ..self.clone() })
+        text_file::to_toml(&Spec {
+            version: if self.autostart { WITH_AUTOSTART } else { VERSION },
+            ..self.clone()
+        })
     }
 
     /// Reads and checks the `vm.toml` in a VM's directory.
     pub fn read(dir: &UserDir) -> Result<Spec> {
-        let spec: Spec = dir.toml(FILE, VERSION)?;
+        let spec: Spec = dir.toml(FILE, WITH_AUTOSTART)?;
         spec.check().map(|()| spec)
     }
 

@@ -1,7 +1,7 @@
 //! The master's record of all VMs: `machines/state`. Every user can read it.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use files::disk::{self, Disk};
 use files::layout::Layout;
@@ -71,13 +71,13 @@ pub struct Run {
     pub phase: Phase,
     /// QEMU's versioned machine type, which the target of a migration has to use too.
     pub machine: Option<String>,
-    /// KVM or TCG, which the target of a migration has to use too. Release 0.2.0 does not report it.
+    /// KVM or TCG, which the target of a migration has to use too.
     #[serde(default, skip_serializing_if = "is_default")]
     pub accelerator: Option<Accelerator>,
     /// Why it has fallen back to emulation.
     #[serde(default, skip_serializing_if = "is_default")]
     pub emulation_reason: Option<String>,
-    /// Its supervisor and runner are newer than release 0.2.0.
+    /// The run has reported. The commands of release 0.4.0 require it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_current: bool,
 }
@@ -125,6 +125,9 @@ pub struct Vm {
     pub has_run: bool,
     /// The host of the last run or migration that ended by a fault.
     pub avoid: Option<String>,
+    /// The host that it was lost with, and waits for.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub returns_to: Option<String>,
     /// It is not placed before this time.
     pub not_before_ms: i64,
     /// It has stopped by a fault.
@@ -187,7 +190,7 @@ impl Machines {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     /// Where the other hosts send its VXLAN packets.
-    pub endpoint: Option<Ipv4Addr>,
+    pub endpoint: Option<IpAddr>,
     /// Its own address on the overlay, unless the subnet has none left.
     pub address: Option<Ipv4Addr>,
     /// It runs a guest of a network with NAT.

@@ -2,7 +2,7 @@
 
 use files::disk;
 
-/// The purpose of a stream. A runner of release 0.2.0 takes every stream for [`Kind::Plain`].
+/// The purpose of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// The console if it has no words, or else a command without input.

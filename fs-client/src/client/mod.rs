@@ -20,10 +20,10 @@ mod readahead;
 mod rpc;
 mod writeback;
 
-pub(crate) use api::{CAPABILITIES, Frozen, Position, Reader, SavedClient, without_privileges};
+pub(crate) use api::{CAPABILITIES, Frozen, Position, Reader, SavedClient};
 pub use api::{Client, Created, DirPage, FallocateMode, LockList, Worker};
-pub(crate) use file::InUse;
 pub use file::{File, Lock, OpenOptions, SyncMode};
+pub(crate) use file::{InUse, Mappings};
 pub(crate) use lease::blank_attr;
 pub(crate) use lease::{Borrower, Cover, Listed, ListedEntry, OpenDir, SeenLosses, guards};
 pub(crate) use page_cache::{Blocking, CachedFile, Change, Kernel, PageCache, PendingChange, Probe};

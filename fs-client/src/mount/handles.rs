@@ -1,9 +1,10 @@
 //! The table of the kernel's file handles.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 
+use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 
 use crate::saved::HandoverError;
@@ -28,20 +29,20 @@ impl<T> Handles<T> {
 
     pub(super) fn insert(&self, value: Arc<T>) -> u64 {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
-        self.open.write().unwrap_or_else(PoisonError::into_inner).insert(number, value);
+        self.open.write().insert(number, value);
         number
     }
 
     pub(super) fn get(&self, handle: u64) -> Option<Arc<T>> {
-        self.open.read().unwrap_or_else(PoisonError::into_inner).get(&handle).cloned()
+        self.open.read().get(&handle).cloned()
     }
 
     pub(super) fn all(&self) -> Vec<Arc<T>> {
-        self.open.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
+        self.open.read().values().cloned().collect()
     }
 
     pub(super) fn remove(&self, handle: u64) -> Option<Arc<T>> {
-        self.open.write().unwrap_or_else(PoisonError::into_inner).remove(&handle)
+        self.open.write().remove(&handle)
     }
 }
 
@@ -56,7 +57,7 @@ pub(super) struct SavedHandles<S> {
 impl<T> Handles<T> {
     pub(super) fn save<S>(&self, mut save: impl FnMut(&Arc<T>) -> S) -> SavedHandles<S> {
         let Handles { next, open } = self;
-        let open = open.read().unwrap_or_else(PoisonError::into_inner);
+        let open = open.read();
         let open = open.iter().map(|(number, value)| (*number, save(value))).collect();
         SavedHandles { next: next.load(Ordering::Relaxed), open }
     }
@@ -67,7 +68,7 @@ impl<T> Handles<T> {
         restore: impl Fn(S) -> Result<Arc<T>, HandoverError>,
     ) -> Result<(), HandoverError> {
         self.next.store(saved.next, Ordering::Relaxed);
-        let mut open = self.open.write().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.write();
         for (number, value) in saved.open {
             open.insert(number, restore(value)?);
         }

@@ -8,17 +8,17 @@
 //! 3. A new limit forgives what the old one has counted (`only_a_changed_limit_starts_afresh`).
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use wire::io_limit::{IoLimit, IoTarget};
 use wire::map::ClusterMap;
 
 use super::kernel::Operation;
-use crate::locked;
 
 /// How far a request may run ahead of a limit.
 const BURST: Duration = Duration::from_millis(100);
@@ -118,7 +118,7 @@ impl IoLimits {
 
     /// Replaces all limits.
     pub(super) fn set(&self, limits: &[IoLimit]) {
-        let mut accounts = locked(&self.accounts);
+        let mut accounts = self.accounts.lock();
         let before = accounts.len();
         accounts.retain(|_, account| limits.contains(&account.limit));
         if accounts.len() < before {
@@ -138,7 +138,7 @@ impl IoLimits {
     /// Counts a request of a user, who may run it in a job. Returns until when it waits, if it does.
     pub(super) fn charge(&self, uid: u32, job: Option<u64>, charge: Charge) -> Option<Instant> {
         let now = Instant::now();
-        let mut accounts = locked(&self.accounts);
+        let mut accounts = self.accounts.lock();
         let targets = job.map(IoTarget::Job).into_iter().chain([IoTarget::User(uid)]);
         let paid =
             targets.filter_map(|target| Some(accounts.get_mut(&target)?.charge(charge.bytes, now))).max()?;

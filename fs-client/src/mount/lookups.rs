@@ -14,14 +14,14 @@
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Once};
 
+use parking_lot::Mutex;
 use wire::id::Ino;
 use wire::meta::{Attr, FileKind, KernelCheck, SeenEntry};
 
 use super::kernel::Request;
 use super::process;
-use crate::locked;
 
 /// The results of at least this many threads are kept, and of at most twice as many.
 const THREADS: usize = 8192;
@@ -41,6 +41,19 @@ pub(super) struct Caller {
 impl Caller {
     pub(super) fn of(request: &Request<'_>) -> Caller {
         Caller { thread: request.pid, uid: request.uid, gid: request.gid }
+    }
+
+    /// Warns once of a process outside the mount's PID namespace. The kernel's own write-back has no number either.
+    pub(super) fn warn_if_unseen(self) {
+        static WARNED: Once = Once::new();
+        if self.thread == 0 {
+            WARNED.call_once(|| {
+                tracing::warn!(
+                    "a process outside the mount's PID namespace uses it, and cannot be killed while its change waits for \
+                     the cluster; run the mount in the host's PID namespace"
+                )
+            });
+        }
     }
 }
 
@@ -120,7 +133,7 @@ impl PendingLookup {
         let loans = loans.wrapping_add(is_lent.into());
         let seen = attr.map_or(SeenEntry::Absent, |attr| SeenEntry::Inode(attr.ino));
         let is_dir = attr.is_some_and(|attr| attr.kind == FileKind::Directory);
-        locked(&lookups.table).record(*thread, Lookup { entry: *entry, seen, is_dir, loans });
+        lookups.table.lock().record(*thread, Lookup { entry: *entry, seen, is_dir, loans });
     }
 }
 
@@ -153,7 +166,7 @@ impl Lookups {
     ) -> KernelCheck {
         let take = |entry| {
             let entry = self.id(entry);
-            locked(&self.table).take(caller.thread, entry)
+            self.table.lock().take(caller.thread, entry)
         };
         let lookups = [take(source), target.and_then(take)];
         // Only the move of a directory depends on groups, and reading them costs a file of `/proc`.

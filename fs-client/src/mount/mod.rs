@@ -5,45 +5,31 @@
 //! 2. The request threads never wait for the network. They reply from memory or pass the request to a task.
 //! 3. An external `umount` ends the mount ([`Mount::wait`]; `umount_ends_the_mount`).
 
-mod by_name;
+mod attributes;
 mod caching;
 mod changes;
 mod check;
 mod convert;
 mod dir;
 mod fs;
-mod guards;
 mod handles;
 pub mod handover;
-mod handover_attributes;
 mod held;
 mod io_limits;
 mod json;
 mod kernel;
 mod lent;
-mod lmdb;
 mod load;
-mod lock_attributes;
-mod lock_order;
+mod locks;
 mod lookups;
+mod permissions;
 mod process;
-mod quota_attributes;
-mod recheck;
-mod rollback_attribute;
 mod root;
-mod same_call;
-mod settings_attribute;
-mod sqlite;
-mod syscall;
 mod table;
 mod tally;
-mod trash;
 mod unprivileged;
-mod usage;
-mod version_attribute;
 pub mod volume;
 mod workload;
-mod writers;
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -66,7 +52,7 @@ pub use self::fs::SYNC_XATTR;
 pub use self::kernel::{watch_from, watch_position};
 use self::root::Root;
 use crate::client::Client;
-use crate::config::{MountConfig, MountSettings};
+use crate::config::MountConfig;
 use crate::error::{Error, MountProblem};
 
 /// The time limit of the kernel's handshake.
@@ -103,32 +89,7 @@ impl Mount {
     /// # Errors
     /// [`Error::MountPoint`] with the problem and its remedy, also if [`MountConfig::root`] does not exist.
     pub async fn start(client: Client, mountpoint: &Path, config: MountConfig) -> Result<Mount, Error> {
-        Mount::start_with(client, mountpoint, config.into()).await
-    }
-
-    /// As [`Mount::start`], with all settings.
-    ///
-    /// # Errors
-    /// As [`Mount::start`].
-    pub async fn start_with(
-        client: Client,
-        mountpoint: &Path,
-        settings: MountSettings,
-    ) -> Result<Mount, Error> {
-        Mount::start_boxed(client, mountpoint, settings).await
-    }
-
-    /// As [`Mount::start`], with [`MountSettings::contexts`].
-    ///
-    /// # Errors
-    /// As [`Mount::start`].
-    pub async fn start_with_contexts(
-        client: Client,
-        mountpoint: &Path,
-        config: MountConfig,
-        contexts: Vec<String>,
-    ) -> Result<Mount, Error> {
-        Mount::start_with(client, mountpoint, MountSettings { contexts, ..config.into() }).await
+        Mount::start_boxed(client, mountpoint, config).await
     }
 
     /// The future is boxed so that the FUSE adapter is compiled here, and not in each caller.
@@ -136,17 +97,16 @@ impl Mount {
     fn start_boxed(
         client: Client,
         mountpoint: &Path,
-        settings: MountSettings,
+        config: MountConfig,
     ) -> BoxFuture<'_, Result<Mount, Error>> {
-        Box::pin(Mount::attach_and_serve(client, mountpoint, settings))
+        Box::pin(Mount::attach_and_serve(client, mountpoint, config))
     }
 
     async fn attach_and_serve(
         client: Client,
         mountpoint: &Path,
-        settings: MountSettings,
+        config: MountConfig,
     ) -> Result<Mount, Error> {
-        let MountSettings { config, contexts } = settings;
         let root = Root { ino: root(&client, &config.root).await?, is_bound: config.binds_root };
         let wanted = mountpoint.to_owned();
         let allow_non_empty = config.allow_non_empty;
@@ -155,8 +115,7 @@ impl Mount {
         let adapter = Arc::new(fs::Adapter::new(client, root, &config));
         let (path, handler) = (checked.clone(), adapter.clone());
         let (stop_timeout, readahead) = (config.stop_timeout, config.kernel_readahead_kib);
-        let (point, server) =
-            blocking(mountpoint, move || begin(handler, &path, &config, &contexts, done)).await??;
+        let (point, server) = blocking(mountpoint, move || begin(handler, &path, &config, done)).await??;
         point.set_readahead(readahead);
         check::warn_of_request_timeout();
         tracing::info!(mountpoint = %point.path.display(), device = point.device(), "mounted");
@@ -342,14 +301,14 @@ fn begin(
     adapter: Arc<fs::Adapter>,
     path: &Path,
     config: &MountConfig,
-    contexts: &[String],
     done: watch::Sender<bool>,
 ) -> Result<(MountPoint, kernel::Server), Error> {
     let failed =
         |detail: String| Error::MountPoint { path: path.to_owned(), problem: MountProblem::System(detail) };
     let wanted = adapter.init_options(config.threads, config.max_background);
-    let connection = kernel::attach(path, kernel::Options { contexts, ..options(config) }, wanted)
-        .map_err(|e| failed(refusal(&e)))?;
+    let connection =
+        kernel::attach(path, kernel::Options { contexts: &config.contexts, ..options(config) }, wanted)
+            .map_err(|e| failed(refusal(&e)))?;
     let point =
         MountPoint::of_mount(path).ok_or_else(|| failed("it is not in the mount table".to_owned()))?;
     adapter.kernel.locate(&point.path, point.device());

@@ -24,12 +24,6 @@ impl Process {
         parse(&read(thread, "status")?)
     }
 
-    /// All processes.
-    pub(super) fn all() -> impl Iterator<Item = Process> {
-        let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-        entries.filter_map(|entry| Process::of(entry.file_name().to_str()?.parse().ok()?))
-    }
-
     /// This process, its parent, and so on.
     pub(super) fn lineage(self) -> impl Iterator<Item = Process> {
         /// Ends a walk that reused process numbers have turned into a loop.

@@ -14,8 +14,6 @@ pub(super) struct Listed {
     /// `major:minor`.
     pub(super) device: String,
     pub(super) fs_type: String,
-    /// It shows the filesystem's root, and is no bind mount of something below.
-    pub(super) is_whole: bool,
 }
 
 /// Undoes the table's escapes: a backslash and three octal digits.
@@ -34,20 +32,14 @@ fn parse(line: &[u8]) -> Option<Listed> {
     let text = |field| String::from_utf8_lossy(field).into_owned();
     let mut fields = line.split(|byte| *byte == b' ');
     let device = text(fields.nth(2)?);
-    let is_whole = fields.next()? == b"/";
-    let path = unescape(fields.next()?);
+    let path = unescape(fields.nth(1)?);
     let fs_type = text(fields.skip_while(|field| *field != b"-").nth(1)?);
-    Some(Listed { path, device, fs_type, is_whole })
+    Some(Listed { path, device, fs_type })
 }
 
 /// All mounts, the oldest first. None where `/proc` is missing.
 pub(super) fn read() -> Vec<Listed> {
-    read_at(Path::new("/proc/self"))
-}
-
-/// The same as a process sees them, given its directory in `/proc`.
-pub(super) fn read_at(process: &Path) -> Vec<Listed> {
-    let table = std::fs::read(process.join("mountinfo")).unwrap_or_default();
+    let table = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
     table.split(|byte| *byte == b'\n').filter_map(parse).collect()
 }
 
@@ -65,10 +57,7 @@ mod tests {
         let line =
             b"36 35 0:45 / /mnt/a\\040b\xff rw,noatime master:1 shared:2 - fuse.brickyard brickyard rw";
         let path = OsString::from_vec(b"/mnt/a b\xff".to_vec()).into();
-        assert_eq!(
-            parse(line),
-            Some(Listed { path, device: "0:45".into(), fs_type: FS_TYPE.into(), is_whole: true })
-        );
+        assert_eq!(parse(line), Some(Listed { path, device: "0:45".into(), fs_type: FS_TYPE.into() }));
         assert_eq!(unescape(b"a\\134b\\0"), PathBuf::from("a\\b\\0"));
         assert_eq!(parse(b"nonsense"), None);
     }

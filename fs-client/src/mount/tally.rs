@@ -5,13 +5,12 @@
 //! 1. A tally keeps a few inodes. A further one takes over the counts of the least busy one, so a thread that reads many
 //!    files leaves a sample of them with the right sum (`many_inodes_keep_their_sum_and_the_busiest_one`).
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Instant;
 
+use parking_lot::Mutex;
 use wire::id::Ino;
 use wire::meta::load::{Consumer, IoCounts, Workload};
-
-use crate::locked;
 
 /// The most inodes in a tally.
 const MAX_INODES: usize = 8;
@@ -88,7 +87,7 @@ impl Tally {
 
     /// Returns the counts, and starts again at zero.
     pub(super) fn take(&self) -> Counted {
-        std::mem::take(&mut *locked(&self.counted))
+        std::mem::take(&mut *self.counted.lock())
     }
 }
 
@@ -122,7 +121,7 @@ impl Meter {
             Kind::Create => IoCounts { metadata_ops: 1, creates: outcome.is_some().into(), ..time },
             Kind::Incidental => time,
         };
-        let mut counted = locked(&self.tally.counted);
+        let mut counted = self.tally.counted.lock();
         counted.add(self.ino, counts);
         let changed = self.changed.filter(|_| outcome.is_some() && self.tally.job().is_some());
         if changed != counted.changed.last().copied() {

@@ -11,7 +11,6 @@ use wire::job::{ConvertTask, JobOutcome};
 use wire::layer::Placement;
 use wire::layout::FileLayout;
 use wire::map::{Chain, ClusterMap, Group, PoolRecord, Redundancy, Replica, ReplicaState};
-use wire::version::POOLS;
 
 use crate::bricks::{CHUNK_BYTES, FakeChunk};
 use crate::cluster::{Cluster, FIRST, pattern};
@@ -39,7 +38,6 @@ pub fn add_chain(map: &mut ClusterMap, pool: PoolId, brick: u32) -> ChainId {
 pub async fn cluster_with_pools() -> Cluster {
     let cluster = Cluster::with_bricks(SPARE + 1).await;
     cluster.world.map.send_modify(|map| {
-        map.raise_version(POOLS);
         for (id, redundancy) in
             [(PoolId(1), Redundancy::Coded { code: CODE, per_host: 1 }), (PoolId(2), Redundancy::Copies(1))]
         {

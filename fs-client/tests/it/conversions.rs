@@ -14,7 +14,7 @@ use wire::layer::Placement;
 use wire::ranges::Ranges;
 use wire::rate_limit::BackgroundRate;
 use wire::timing::RETIRED_LAYER_LIFETIME;
-use wire::version::{Added, LEAN_LAYERS, ORDERS};
+use wire::version::Added;
 
 use crate::cluster::{pattern, until};
 use crate::coded_pool::{
@@ -149,7 +149,6 @@ async fn jobs_follow_the_background_limit() {
     let world = &bed.cluster.world;
     let set_rate = |rate| {
         world.map.send_modify(|map| {
-            map.raise_version(ORDERS);
             map.epoch.0 += 1;
             *map.background = rate;
         });
@@ -198,11 +197,6 @@ const BLOCK: u64 = 4096;
 /// A cluster whose files know their data. The file has two blocks of data at the start of every four.
 async fn sparse_bed(extents: u64) -> Bed {
     let mut bed = Bed::new(2 * BLOCK as usize, u64::MAX).await;
-    bed.cluster.world.map.send_modify(|map| {
-        map.raise_version(LEAN_LAYERS);
-        map.epoch.0 += 1;
-    });
-    sleep(Duration::from_secs(5)).await;
     let file = bed.client.open(bed.ino, OpenOptions::read_write()).await.unwrap();
     for offset in (0..extents).map(|nth| nth * 4 * BLOCK) {
         bed.client.write_at(&file, offset, &pattern(offset + 1, 2 * BLOCK as usize)).await.unwrap();
@@ -213,6 +207,16 @@ async fn sparse_bed(extents: u64) -> Bed {
     bed
 }
 
+async fn forget_known_data(bed: &Bed) {
+    let namespace = &bed.cluster.namespace;
+    namespace.recall_for_reader(None, bed.ino).await.unwrap();
+    namespace.edit(|txn| {
+        let mut inode = txn.inode(bed.ino)?;
+        inode.data = Default::default();
+        txn.put_inode(bed.ino, &inode)
+    });
+}
+
 /// The namespace knows all data of the first file, and none of the second, as if an older release had written it.
 #[tokio::test(start_paused = true)]
 async fn coded_file_keeps_its_holes() {
@@ -220,12 +224,7 @@ async fn coded_file_keeps_its_holes() {
         let bed = sparse_bed(10).await;
         let namespace = &bed.cluster.namespace;
         if !is_known {
-            namespace.recall_for_reader(None, bed.ino).await.unwrap();
-            namespace.edit(|txn| {
-                let mut inode = txn.inode(bed.ino)?;
-                inode.data = Default::default();
-                txn.put_inode(bed.ino, &inode)
-            });
+            forget_known_data(&bed).await;
         }
         let outcome = namespace.convert(WORKER, &bed.to_coded(PIECE).await).await;
         assert_eq!(outcome, JobOutcome::Done { allocated_bytes: 20 * BLOCK });
@@ -275,6 +274,8 @@ async fn pruning_frees_only_the_hidden_blocks() {
     let mut bed = Bed::new(3 * chunk as usize, u64::MAX).await;
     let hidden = Ranges::from_iter([BLOCK..2 * BLOCK, chunk - BLOCK..2 * chunk + BLOCK]);
     hidden.iter().for_each(|range| bed.content[range.start as usize..range.end as usize].fill(0));
+    // No upper layer hides the blocks here, so reads and seeks show what the bricks have.
+    forget_known_data(&bed).await;
     let task = PruneTask { data: bed.ino, layout: bed.cluster.namespace.attr_of(bed.ino).layout, hidden };
     bed.cluster.namespace.run_job(WORKER, Task::Prune(Added(task))).await;
     let client = bed.cluster.client().await;

@@ -9,7 +9,6 @@ use wire::brick::BrickRequest;
 use wire::id::Ino;
 use wire::meta::{AttrChanges, NewInode, RenameMode, SetTime, Timestamp};
 use wire::status::Status;
-use wire::version::ORDERED_DATA;
 
 use crate::bricks::Fault;
 use crate::cluster::{Cluster, pattern, until};
@@ -20,12 +19,6 @@ const LEN: usize = 50_000;
 const PAST: Timestamp = Timestamp { secs: 1000, nanos: 0 };
 /// An operation that takes longer waits for something that it does not need.
 const PROMPT: Duration = Duration::from_secs(15);
-
-async fn start() -> Cluster {
-    let cluster = Cluster::start().await;
-    cluster.world.map.send_modify(|map| map.raise_version(ORDERED_DATA));
-    cluster
-}
 
 async fn mkdir(client: &Client, parent: Ino, text: &str) -> Ino {
     client.mkdir(parent, name(text), NewInode { mode: 0o755, umask: 0, uid: 0, gid: 0 }).await.unwrap().ino
@@ -52,7 +45,7 @@ async fn no_size_or_mtime_is_stored_before_the_commit() {
     for (sharing, is_closed) in
         [(Sharing::Shared, false), (Sharing::Shared, true), (Sharing::Sole, false), (Sharing::Sole, true)]
     {
-        let cluster = start().await;
+        let cluster = Cluster::start().await;
         let client = cluster.client_with(ClientConfig { sharing, ..cluster.config() }).await;
         cluster.world.refuse_commits();
         let file = create(&client, "f").await;
@@ -95,7 +88,7 @@ async fn an_mtime_that_is_set_during_a_flush_is_visible_at_once() {
     for inline_bytes in [0, 4096] {
         for (is_applied, has_earlier_mtime) in [(false, false), (true, false), (false, true), (true, true)] {
             let case = format!("inline {inline_bytes}, applied {is_applied}, earlier {has_earlier_mtime}");
-            let cluster = start().await;
+            let cluster = Cluster::start().await;
             let client = cluster.patient_client(inline_bytes).await;
             let other = cluster.client().await;
             let file = create(&client, "f").await;
@@ -130,7 +123,7 @@ async fn an_mtime_that_is_set_during_a_flush_is_visible_at_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_truncation_commits_only_the_data_that_it_keeps() {
-    let cluster = start().await;
+    let cluster = Cluster::start().await;
     let client = cluster.patient_client(0).await;
     let file = create(&client, "f").await;
     for size in [0, 1000] {
@@ -144,7 +137,7 @@ async fn a_truncation_commits_only_the_data_that_it_keeps() {
 
 #[tokio::test(start_paused = true)]
 async fn closed_files_share_their_commits() {
-    let cluster = start().await;
+    let cluster = Cluster::start().await;
     let client = cluster.patient_client(0).await;
     let (begun, mut files) = (Instant::now(), Vec::new());
     for number in 0..100 {
@@ -162,7 +155,7 @@ async fn closed_files_share_their_commits() {
 
 #[tokio::test(start_paused = true)]
 async fn bricks_commit_a_stream_before_its_write_back() {
-    let cluster = start().await;
+    let cluster = Cluster::start().await;
     let config = ClientConfig { file_window_bytes: 3 * LEN, ..cluster.patient_config() };
     let client = cluster.client_with(config).await;
     let file = create(&client, "f").await;
@@ -185,7 +178,7 @@ async fn bricks_commit_a_stream_before_its_write_back() {
 /// Each brick is in two of the three chains, and the files of one chunk take the chains in turn.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hung_brick_delays_no_other_file() {
-    let cluster = start().await;
+    let cluster = Cluster::start().await;
     let client = cluster.patient_client(0).await;
     cluster.world.fault(|brick, request| {
         (brick.0 == 0 && matches!(request, BrickRequest::Commit)).then_some(Fault::Refuse(Status::Busy))
@@ -209,7 +202,7 @@ async fn a_hung_brick_delays_no_other_file() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rename_waits_for_the_data_of_another_client() {
     for how in ["file", "link", "directory", "exchange"] {
-        let cluster = start().await;
+        let cluster = Cluster::start().await;
         let (writer, other) = (cluster.patient_client(0).await, cluster.client().await);
         let top = mkdir(&writer, Ino::ROOT, "top").await;
         let dir = mkdir(&writer, top, "dir").await;
@@ -230,7 +223,7 @@ async fn a_rename_waits_for_the_data_of_another_client() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_directory_rename_waits_for_no_file_elsewhere() {
-    let cluster = start().await;
+    let cluster = Cluster::start().await;
     let client = cluster.patient_client(0).await;
     mkdir(&client, Ino::ROOT, "dir").await;
     let inside = create(&client, "dir/f").await;

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use wire::brick::BrickRequest;
 use wire::fuzz::{Campaign, Random};
 use wire::id::Ino;
-use wire::job::{MergeTask, Task};
+use wire::job::{JobOutcome, MergeTask, Task};
 use wire::map::ROLLBACK_EPOCH_GAP;
 use wire::status::{FsError, Status};
 use wire::timing::RETIRED_LAYER_LIFETIME;
@@ -19,12 +19,6 @@ use crate::cluster::{Cluster, FIRST, SECOND, pattern, read_write, until};
 use crate::operations::{content, create, resize, write_synced};
 
 const CHUNK: u64 = CHUNK_BYTES as u64;
-
-async fn start() -> Cluster {
-    let cluster = Cluster::start().await;
-    cluster.world.map.send_modify(|map| map.raise_version(wire::version::LOSS_DETECTION));
-    cluster
-}
 
 /// Returns the inode that has the snapshot's content.
 async fn snapshot(cluster: &Cluster, client: &Client, ino: Ino, name: &str) -> Ino {
@@ -141,7 +135,7 @@ async fn check_holes(client: &Client, file: &Arc<File>, expected: &[u8]) {
 async fn layered_files_match_their_copies() {
     let mut campaign = Campaign::new(3);
     while campaign.next_round() {
-        let mut scene = Scene::new(start().await, campaign.below(u64::MAX)).await;
+        let mut scene = Scene::new(Cluster::start().await, campaign.below(u64::MAX)).await;
         for number in 0..60 {
             scene.step(number).await;
         }
@@ -159,7 +153,7 @@ async fn layered_files_match_their_copies() {
 /// The second request extends the clone, and skips a hole.
 #[tokio::test(start_paused = true)]
 async fn large_copy_shares_layers_and_differs_only_where_it_is_written() {
-    let cluster = start().await;
+    let cluster = Cluster::start().await;
     let client = cluster.patient_client(0).await;
     let (from, to, data) = (create(&client, "from").await, create(&client, "to").await, pattern(1, 10_000));
     for offset in [0, 100 * CHUNK] {
@@ -189,7 +183,7 @@ async fn large_copy_shares_layers_and_differs_only_where_it_is_written() {
 /// The holder of the write lease gets no recall when two lower layers are merged.
 #[tokio::test(start_paused = true)]
 async fn reads_outlive_merges() {
-    let cluster = start().await;
+    let cluster = Cluster::start().await;
     let client = cluster.patient_client(0).await;
     let file = create(&client, "live").await;
     client.write_at(&file, 0, b"old old").await.unwrap();
@@ -211,7 +205,7 @@ async fn reads_outlive_merges() {
 
 #[tokio::test(start_paused = true)]
 async fn truncation_uncovers_no_lower_layer() {
-    let cluster = start().await;
+    let cluster = Cluster::start().await;
     let (reader, writer) = (cluster.patient_client(0).await, cluster.patient_client(0).await);
     let ino = create(&writer, "live").await.ino();
     write_synced(&writer, ino, 0, b"old").await;
@@ -240,7 +234,7 @@ fn fail_write_after(cluster: &Cluster, fault: Fault) {
 
 #[tokio::test(start_paused = true)]
 async fn lease_is_kept_until_a_failed_write_is_cancelled() {
-    let cluster = start().await;
+    let cluster = Cluster::start().await;
     let client =
         cluster.client_with(ClientConfig { deadline: Duration::from_secs(1), ..cluster.config() }).await;
     let (file, delay) = (create(&client, "live").await, Duration::from_secs(30));
@@ -261,7 +255,7 @@ async fn lease_is_kept_until_a_failed_write_is_cancelled() {
 
 #[tokio::test(start_paused = true)]
 async fn lease_is_released_at_last_if_the_head_stays_unreachable() {
-    let cluster = start().await;
+    let cluster = Cluster::start().await;
     let client =
         cluster.client_with(ClientConfig { deadline: Duration::from_secs(1), ..cluster.config() }).await;
     let file = create(&client, "live").await;
@@ -276,15 +270,53 @@ async fn lease_is_released_at_last_if_the_head_stays_unreachable() {
     until("the release", || !cluster.namespace.is_leased(ino)).await;
 }
 
+/// The merge of a file's two layers, as a leader of version 5 orders it.
+pub fn merge_of(cluster: &Cluster, ino: Ino) -> Task {
+    let layers = cluster.namespace.layers_of(ino);
+    let layout = cluster.namespace.attr_of(ino).layout;
+    Task::Merge(MergeTask { layout, upper: layers[0], lower: layers[1], end: None.into() })
+}
+
+/// A file with a block in each of two layers.
+pub async fn with_two_layers(cluster: &Cluster, client: &Client, name: &str) -> Ino {
+    let ino = create(client, name).await.ino();
+    write_synced(client, ino, 0, b"old").await;
+    snapshot(cluster, client, ino, &format!("snapshot of {name}")).await;
+    write_synced(client, ino, 0, b"new").await;
+    ino
+}
+
+/// More merges fail than the worker has slots.
+#[tokio::test(start_paused = true)]
+async fn failing_merge_steps_aside() {
+    let cluster = Cluster::start().await;
+    let client = cluster.patient_client(0).await;
+    let bad = with_two_layers(&cluster, &client, "bad").await;
+    let good = with_two_layers(&cluster, &client, "good").await;
+    cluster.world.fault(move |_, request| {
+        matches!(request, BrickRequest::Write { key, .. } if key.ino == bad)
+            .then_some(Fault::Refuse(Status::Denied))
+    });
+    let failing =
+        Vec::from_iter((0..12).map(|_| cluster.namespace.start_job(FIRST, merge_of(&cluster, bad))));
+    let all_are = |holds: fn(&JobOutcome) -> bool| {
+        failing.iter().all(|id| cluster.namespace.report_of(*id).as_ref().is_some_and(holds))
+    };
+    until("the reports of the cause", || all_are(|outcome| matches!(outcome, JobOutcome::Stalled(_)))).await;
+    assert_eq!(
+        cluster.namespace.run_job(FIRST, merge_of(&cluster, good)).await,
+        JobOutcome::Done { allocated_bytes: 0 }
+    );
+    cluster.world.heal();
+    until("the end of the merges", || all_are(JobOutcome::is_final)).await;
+}
+
 /// The restored namespace may let clients write the job's destination.
 #[tokio::test(start_paused = true)]
 async fn rollback_ends_a_merge() {
-    let cluster = start().await;
+    let cluster = Cluster::start().await;
     let client = cluster.patient_client(0).await;
-    let ino = create(&client, "live").await.ino();
-    write_synced(&client, ino, 0, b"old").await;
-    snapshot(&cluster, &client, ino, "snapshot").await;
-    write_synced(&client, ino, 0, b"new").await;
+    let ino = with_two_layers(&cluster, &client, "live").await;
     let (changes, attempts) = (cluster.world.changes.load(Ordering::SeqCst), Arc::new(AtomicU64::new(0)));
     let counted = attempts.clone();
     cluster.world.fault(move |_, request| {
@@ -292,10 +324,7 @@ async fn rollback_ends_a_merge() {
         counted.fetch_add(is_write.into(), Ordering::SeqCst);
         is_write.then_some(Fault::Refuse(Status::Busy))
     });
-    let layers = cluster.namespace.layers_of(ino);
-    let task =
-        MergeTask { layout: cluster.namespace.attr_of(ino).layout, upper: layers[0], lower: layers[1] };
-    cluster.namespace.start_job(FIRST, Task::Merge(task));
+    cluster.namespace.start_job(FIRST, merge_of(&cluster, ino));
     until("the first attempt", || attempts.load(Ordering::SeqCst) > 0).await;
     cluster.world.map.send_modify(|map| map.epoch.0 += ROLLBACK_EPOCH_GAP);
     sleep(Duration::from_secs(10)).await;
@@ -306,7 +335,7 @@ async fn rollback_ends_a_merge() {
 
 #[tokio::test(start_paused = true)]
 async fn truncation_uncounts_the_inherited_data_of_a_sparse_file() {
-    let cluster = start().await;
+    let cluster = Cluster::start().await;
     let client = cluster.patient_client(0).await;
     let ino = create(&client, "live").await.ino();
     for offset in [0, CHUNK, 3 * CHUNK] {

@@ -6,22 +6,17 @@ use std::sync::atomic::Ordering;
 use brickyard_fs_client::{Client, Error, FallocateMode, File, OpenOptions};
 use wire::brick::{BrickRequest, WriteOp};
 use wire::id::{ChainId, Ino, MapEpoch};
+use wire::job::JobOutcome;
 use wire::map::Epochs;
 use wire::ranges::Ranges;
 use wire::status::{FsError, Status};
-use wire::version::LOSS_DETECTION;
 
 use crate::cluster::{Cluster, FIRST, pattern, until};
 use crate::holds::is_flush;
+use crate::layers::{merge_of, with_two_layers};
 use crate::operations::{content, create, resize};
 
 const MIB: u64 = 1 << 20;
-
-async fn start() -> Cluster {
-    let cluster = Cluster::start().await;
-    cluster.world.map.send_modify(|map| map.raise_version(LOSS_DETECTION));
-    cluster
-}
 
 /// A file with a MiB of data at each of these offsets.
 async fn written(client: &Client, name: &str, offsets: &[u64]) -> Arc<File> {
@@ -42,7 +37,7 @@ async fn is_lost(client: &Client, ino: Ino, offset: u64) -> bool {
 
 #[tokio::test(start_paused = true)]
 async fn absent_data_fails_and_holes_do_not() {
-    let cluster = start().await;
+    let cluster = Cluster::start().await;
     let writer = cluster.client().await;
     let file = written(&writer, "sparse", &[0, MIB, 9 * MIB]).await;
     cluster.world.trim(file.ino(), MIB + 100);
@@ -61,7 +56,7 @@ async fn absent_data_fails_and_holes_do_not() {
 
 #[tokio::test(start_paused = true)]
 async fn loss_below_a_higher_layer_fails() {
-    let cluster = start().await;
+    let cluster = Cluster::start().await;
     let client = cluster.client().await;
     let file = written(&client, "file", &[0]).await;
     let snapshot = create(&client, "snapshot").await;
@@ -78,7 +73,7 @@ async fn loss_below_a_higher_layer_fails() {
 
 #[tokio::test(start_paused = true)]
 async fn hole_is_never_taken_for_lost_data() {
-    let cluster = start().await;
+    let cluster = Cluster::start().await;
     let writer = cluster.client().await;
     let file = written(&writer, "file", &[0, MIB]).await;
     // A client can crash at any time after its request for a hole, so the namespace must have forgotten the range by then.
@@ -104,7 +99,7 @@ async fn hole_is_never_taken_for_lost_data() {
 
 #[tokio::test(start_paused = true)]
 async fn outdated_chain_serves_only_unchanged_files() {
-    let cluster = start().await;
+    let cluster = Cluster::start().await;
     let writer = cluster.client().await;
     let unchanged = written(&writer, "unchanged", &[0]).await;
     let changed = written(&writer, "changed", &[0]).await;
@@ -138,7 +133,7 @@ async fn lose_chain_of(cluster: &Cluster, ino: Ino, index: u64, clients: [&Clien
 
 #[tokio::test(start_paused = true)]
 async fn hole_on_a_lost_chain_reads_as_zeros() {
-    let cluster = start().await;
+    let cluster = Cluster::start().await;
     let writer = cluster.client().await;
     let reader = cluster.client().await;
     // The chunks 1, 4 and 7 share a chain. They are skipped, punched, and added by a truncation.
@@ -156,9 +151,47 @@ async fn hole_on_a_lost_chain_reads_as_zeros() {
     assert!(matches!(reader.seek_data(&opened, 6 * MIB).await, Err(Error::NoData)));
 }
 
+/// The file has more holes than it knows, and every third chunk is lost.
+#[tokio::test(start_paused = true)]
+async fn a_damaged_file_has_one_map() {
+    const STEP: u64 = 64 << 10;
+    let cluster = Cluster::start().await;
+    let writer = cluster.client().await;
+    let reader = cluster.client().await;
+    let file = create(&writer, "sparse").await;
+    let written = Vec::from_iter((0..40).map(|number| number * 3 * STEP));
+    for offset in &written {
+        writer.write_at(&file, *offset, &pattern(*offset, 4096)).await.unwrap();
+    }
+    writer.fsync(&file).await.unwrap();
+    lose_chain_of(&cluster, file.ino(), 1, [&writer, &reader]).await;
+    let opened = reader.open(file.ino(), OpenOptions::read_only()).await.unwrap();
+    for offset in (0..=39 * 3).map(|number| number * STEP) {
+        let is_data = reader.seek_data(&opened, offset).await.unwrap() == offset;
+        assert_ne!(is_data, reader.seek_hole(&opened, offset).await.unwrap() == offset, "at {offset}");
+        assert!(is_data || !written.contains(&offset), "the data at {offset} counts as a hole");
+        assert!(
+            is_data || !is_lost(&reader, file.ino(), offset).await,
+            "the hole at {offset} cannot be read"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn merge_passes_a_lost_chain() {
+    let cluster = Cluster::start().await;
+    let client = cluster.patient_client(0).await;
+    let ino = with_two_layers(&cluster, &client, "live").await;
+    lose_chain_of(&cluster, ino, 1, [&client, &client]).await;
+    assert_eq!(
+        cluster.namespace.run_job(FIRST, merge_of(&cluster, ino)).await,
+        JobOutcome::Done { allocated_bytes: 0 }
+    );
+}
+
 #[tokio::test(start_paused = true)]
 async fn hole_on_an_outdated_chain_reads_as_zeros() {
-    let cluster = start().await;
+    let cluster = Cluster::start().await;
     let writer = cluster.client().await;
     let file = written(&writer, "sparse", &[0, 2 * MIB]).await;
     cluster.world.map.send_modify(|map| {
@@ -185,7 +218,7 @@ enum Afterwards {
 async fn written_hole_on_a_lost_chain_fails() {
     use Afterwards::{Eviction, Flush, Partition, RejectedFlush};
     for afterwards in [Flush, RejectedFlush, Partition, Eviction] {
-        let cluster = start().await;
+        let cluster = Cluster::start().await;
         let writer = cluster.patient_client(0).await;
         let other = cluster.client().await;
         let file = written(&writer, "sparse", &[0, 2 * MIB]).await;
@@ -212,7 +245,7 @@ async fn written_hole_on_a_lost_chain_fails() {
 
 #[tokio::test(start_paused = true)]
 async fn scattered_writes_and_clones_leave_no_data_in_a_known_hole() {
-    let cluster = start().await;
+    let cluster = Cluster::start().await;
     let client = cluster.client().await;
     let source = written(&client, "source", &[0]).await;
     let file = create(&client, "file").await;

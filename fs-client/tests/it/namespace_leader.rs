@@ -8,7 +8,8 @@ use namespace::command::{Applied, Caller, Op, Outcome};
 use namespace::tree::replicated::usage;
 use wire::id::{CallSeq, DirCookie, Ino, MapEpoch, SessionId};
 use wire::meta::{
-    Access, DelegatedDirs, FsReply, FsRequest, LeaseRequest, LeasedPage, List, PageStart, StatFs,
+    Access, DelegatedDirs, FsReply, FsRequest, LeaseRequest, LeasedPage, List, LockKind, PageStart, StatFs,
+    lock_table,
 };
 use wire::status::Status;
 use wire::version::Added;
@@ -106,11 +107,14 @@ impl Inner {
                 Ok(FsReply::File(Box::new(self.state.describe(caller.session, *ino)?)))
             }
             FsRequest::Lease(LeaseRequest::Glimpsed(_) | LeaseRequest::RecallTree(_))
+            | FsRequest::Deposit(_)
             | FsRequest::MayDropLocks { .. } => Ok(FsReply::Done),
+            // The mock could not recall it.
+            FsRequest::Lock(wanted) if wanted.kind == LockKind::DELEGATION => Ok(FsReply::LockedBy(None)),
             FsRequest::TestLock(wanted) | FsRequest::AwaitLock { lock: wanted, .. } => {
                 let held = locks::held(self.state.store(), wanted.ino, wanted.kind).unwrap();
                 let conflict =
-                    locks::conflicts(&held, (caller.session, wanted.owner), wanted).next().copied();
+                    lock_table::conflicts(&held, (caller.session, wanted.owner), wanted).next().copied();
                 Ok(FsReply::LockedBy(conflict))
             }
             FsRequest::StatFs | FsRequest::StatFsAt { .. } | FsRequest::PoolSpace(_) => {

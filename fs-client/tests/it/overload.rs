@@ -10,7 +10,6 @@ use wire::brick::BrickRequest;
 use wire::id::BrickId;
 use wire::meta::FsRequest;
 use wire::status::Status;
-use wire::version::DISK_HEALTH;
 
 use crate::bricks::{Fault, OVERLOADED};
 use crate::cluster::{Cluster, pattern};
@@ -19,12 +18,6 @@ use crate::operations::{content, create, text, write_synced};
 
 /// It is longer than the timeout of any wait.
 const OVERLOAD_LASTS: Duration = Duration::from_secs(60);
-
-async fn start() -> Cluster {
-    let cluster = Cluster::start().await;
-    cluster.world.map.send_modify(|map| map.raise_version(DISK_HEALTH));
-    cluster
-}
 
 /// A client whose attempts outlast the namespace's waits, and the slow reads of these tests.
 async fn client_with_long_attempts(cluster: &Cluster) -> Client {
@@ -59,7 +52,7 @@ async fn scatter(client: &Client, file: &File, count: u64) {
 
 #[tokio::test(start_paused = true)]
 async fn overloaded_bricks_fail_no_call() {
-    let cluster = start().await;
+    let cluster = Cluster::start().await;
     let config = ClientConfig { window_bytes: 2 << 20, flights: 2, ..cluster.config() };
     let client = cluster.client_with(config).await;
     let old = create(&client, "old").await.ino();
@@ -83,7 +76,7 @@ async fn overloaded_bricks_fail_no_call() {
 
 #[tokio::test(start_paused = true)]
 async fn overloaded_leader_fails_no_call() {
-    let cluster = start().await;
+    let cluster = Cluster::start().await;
     let client = cluster.client().await;
     let is_create: IsCall = |request| matches!(request, FsRequest::Create { .. });
     for (name, is_call) in [("first", is_create), ("second", is_flush as IsCall)] {
@@ -104,7 +97,7 @@ async fn overloaded_leader_fails_no_call() {
 
 #[tokio::test(start_paused = true)]
 async fn overload_of_one_brick_hides_no_failure_of_another() {
-    let cluster = start().await;
+    let cluster = Cluster::start().await;
     let client = cluster.client().await;
     // The two files begin on different heads.
     let failing = create(&client, "failing").await;
@@ -126,7 +119,7 @@ async fn overload_of_one_brick_hides_no_failure_of_another() {
 
 #[tokio::test(start_paused = true)]
 async fn recall_outlasts_overloaded_bricks() {
-    let cluster = start().await;
+    let cluster = Cluster::start().await;
     let writer = cluster.client().await;
     let reader = client_with_long_attempts(&cluster).await;
     let file = create(&writer, "file").await;
@@ -139,7 +132,7 @@ async fn recall_outlasts_overloaded_bricks() {
 
 #[tokio::test(start_paused = true)]
 async fn slow_writes_and_commits_are_sent_once() {
-    let cluster = start().await;
+    let cluster = Cluster::start().await;
     let client = cluster.patient_client(0).await;
     let file = create(&client, "file").await;
     let slow = cluster.config().attempt_timeout.mul_f64(2.5);
@@ -153,7 +146,7 @@ async fn slow_writes_and_commits_are_sent_once() {
 
 #[tokio::test(start_paused = true)]
 async fn commit_outlasts_the_timeout_of_an_operation() {
-    let cluster = start().await;
+    let cluster = Cluster::start().await;
     let client =
         cluster.client_with(ClientConfig { deadline: Duration::from_secs(2), ..cluster.config() }).await;
     let file = create(&client, "file").await;
@@ -166,7 +159,7 @@ async fn commit_outlasts_the_timeout_of_an_operation() {
 
 #[tokio::test(start_paused = true)]
 async fn small_writes_follow_the_pace_of_the_disk() {
-    let cluster = start().await;
+    let cluster = Cluster::start().await;
     let client = cluster.patient_client(0).await;
     let file = create(&client, "file").await;
     let slow = Duration::from_millis(400);
@@ -184,7 +177,7 @@ async fn small_writes_follow_the_pace_of_the_disk() {
 /// No brick answers that it is overloaded, and no single write is late.
 #[tokio::test(start_paused = true)]
 async fn long_queue_of_small_writes_fails_none() {
-    let cluster = start().await;
+    let cluster = Cluster::start().await;
     let client = cluster.client_with(ClientConfig { flights: 1, ..cluster.config() }).await;
     let file = create(&client, "file").await;
     cluster.world.fault(|_, request| is_write(request).then_some(Fault::Slow(Duration::from_millis(400))));
@@ -203,7 +196,7 @@ struct Reads {
 
 /// Reads a file six times, while so many of its two replicas have a fault.
 async fn read_with(fault: Fault, replicas: usize) -> Reads {
-    let cluster = start().await;
+    let cluster = Cluster::start().await;
     let client = client_with_long_attempts(&cluster).await;
     let ino = create(&client, "file").await.ino();
     write_synced(&client, ino, 0, b"data").await;
@@ -239,7 +232,7 @@ async fn reads_of_equally_slow_replicas_are_not_repeated() {
 
 #[tokio::test(start_paused = true)]
 async fn small_files_go_to_bricks_while_the_namespace_is_short_of_space() {
-    let cluster = start().await;
+    let cluster = Cluster::start().await;
     let client = cluster.patient_client(4096).await;
     for (free_percent, is_inline) in [(50, true), (9, false), (11, true)] {
         cluster.namespace.report_free_percent(free_percent).await;

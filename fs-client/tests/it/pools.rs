@@ -19,7 +19,6 @@ const MIB: usize = 1 << 20;
 async fn with_scratch() -> Cluster {
     let cluster = Cluster::start().await;
     cluster.world.map.send_modify(|map| {
-        map.raise_version(4);
         map.replicas = 1;
         map.chains.values_mut().for_each(|chain| chain.members.truncate(1));
         map.pools.last = PoolId(1);

@@ -9,7 +9,6 @@ use wire::chunk::ChunkKey;
 use wire::id::{BrickId, ChainId};
 use wire::job::{JobOutcome, RebuildTask, Task};
 use wire::status::{FsError, Status};
-use wire::version::PARTIAL_REBUILDS;
 
 use crate::bricks::Fault;
 use crate::coded_pool::{Bed, Damage, GROUPS, PIECE, SPARE, WORKER, add_chain, take_down};
@@ -106,13 +105,6 @@ async fn rebuild_leaves_out_only_the_undecodable_blocks() {
     let chain = bed.begin_rebuild(&[4]);
     let undecodable = JobOutcome::Undecodable { data: vec![key.ino], more: false };
     assert_eq!(bed.rebuild(chain).await, undecodable);
-    assert!(!bed.fragments_on(SPARE).contains_key(&key), "an older brick would read the hole as zeros");
-
-    bed.cluster.world.map.send_modify(|map| {
-        map.raise_version(PARTIAL_REBUILDS);
-        map.epoch.0 += 1;
-    });
-    assert_eq!(bed.rebuild(chain).await, undecodable);
     assert_eq!(bed.on_brick(SPARE, |chunks| chunks[&key].blocks.clone()), [0, 1, 2, 4].into());
     let changes = || bed.cluster.world.changes.load(Ordering::SeqCst);
     let before = changes();
@@ -181,12 +173,6 @@ async fn member_gets_its_absent_fragments_back() {
     let (expected, key) = (bed.fragments_on(4), bed.key(1));
     bed.on_brick(4, |chunks| chunks.remove(&key)).unwrap();
     let chain = bed.cluster.world.map.borrow().group(GROUPS[0]).unwrap().chains[1];
-    let before = bed.cluster.world.commits.load(Ordering::SeqCst);
     assert_eq!(bed.rebuild(chain).await, DONE);
     assert!(bed.fragments_on(4) == expected);
-    assert_eq!(
-        bed.cluster.world.commits.load(Ordering::SeqCst) - before,
-        3,
-        "one for each part, and the last one"
-    );
 }

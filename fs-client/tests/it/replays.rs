@@ -265,7 +265,8 @@ impl Scene {
         let cluster = Cluster::start().await;
         let (writer, other) = (cluster.patient_client(0).await, cluster.patient_client(0).await);
         let written = create(&writer, "f").await;
-        writer.fallocate(&written, FallocateMode::Allocate { keep_size: false }, 0, LENGTH).await.unwrap();
+        // A hole in a reservation would be durable at once.
+        resize(&writer, written.ino(), LENGTH).await.unwrap();
         let theirs = other.open(written.ino(), read_write()).await.unwrap();
         Scene { cluster, writer, written, other, theirs }
     }

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use brickyard_fs_client::{ClientConfig, OpenOptions, Sharing};
+use brickyard_fs_client::{Client, ClientConfig, Error, OpenOptions, Sharing};
 use bytes::Bytes;
 use rustix::io::Errno;
 use tokio::time::Instant;
@@ -208,17 +208,16 @@ async fn privileges_are_taken_from_the_mode_as_it_is() {
         let cluster = Cluster::start().await;
         let (client, other) = (cluster.client().await, cluster.client().await);
         let file = client.create_path(b"f", 0o4777, read_write()).await.unwrap();
+        let drop_set_user_id = || client.drop_bits(Some(&file), file.ino(), &|attr| attr.mode & !0o4000);
         let theirs = async {
             other.setattr(file.ino(), to_mode(0o4700)).await.unwrap();
         };
         if let Some(fate) = fate {
             cluster.namespace.end_session_at(|call| matches!(call, FsRequest::SetAttr { .. }), fate);
-            tokio::join!(client.drop_privileges(&file), cluster.namespace.between_sessions(theirs))
-                .0
-                .unwrap();
+            tokio::join!(drop_set_user_id(), cluster.namespace.between_sessions(theirs)).0.unwrap();
         } else {
             theirs.await;
-            client.drop_privileges(&file).await.unwrap();
+            drop_set_user_id().await.unwrap();
         }
         assert_eq!(cluster.namespace.attr_of(file.ino()).mode, 0o700, "{fate:?}");
         client.release(file).await.unwrap();
@@ -347,4 +346,12 @@ async fn a_session_that_cannot_be_ended_is_left_to_run_out() {
     client.shutdown().await.unwrap();
     assert!(begun.elapsed() < cluster.config().deadline, "{:?}", begun.elapsed());
     assert_eq!(cluster.namespace.sessions(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cluster_whose_last_upgrade_is_not_finalized_is_refused() {
+    let cluster = Cluster::start().await;
+    cluster.world.map.send_modify(|map| *map.finalized = Some(wire::version::OLDEST_VERSION - 1));
+    let error = Client::connect(cluster.config(), cluster.client_net()).await.err().unwrap();
+    assert!(matches!(error, Error::TooOld(_)) && error.to_string().contains("upgrade finalize"), "{error}");
 }

@@ -7,9 +7,10 @@ pub mod replicated;
 pub(crate) mod requests;
 pub mod restrictions;
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Instant;
 
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use wire::meta::Timestamp;
 
@@ -21,7 +22,6 @@ use crate::context::Context;
 use crate::context::stop::Stop;
 use crate::error::Error;
 use crate::store::keys;
-use crate::sync::lock;
 use crate::txn::load;
 
 /// Serves requests about credentials, access grants and join tokens, and lets tokens expire.
@@ -42,7 +42,7 @@ impl Auth {
     /// Restarts the tokens' clock at the latest time that the replicated state has seen.
     pub(crate) fn reset(&self) -> Result<(), Error> {
         let seen = load(&*self.ctx.db, keys::CLOCK)?.unwrap_or_default();
-        *lock(&self.clock) = SteadyClock::new(seen, Instant::now());
+        *self.clock.lock() = SteadyClock::new(seen, Instant::now());
         Ok(())
     }
 

@@ -21,7 +21,7 @@ use wire::meta::{
 };
 use wire::net::Restrictions;
 use wire::status::{FsError, Status};
-use wire::version::{Added, CHECKED_REMOVALS};
+use wire::version::Added;
 
 use crate::store::records::{BackLink, Entry, Inode};
 use crate::store::volumes::visible;
@@ -50,8 +50,6 @@ pub struct Guard<'a> {
     pub state: &'a dyn Read,
     /// The restrictions of the client's credential.
     pub restrictions: Restrictions,
-    /// The cluster version.
-    pub version: u16,
     /// Whether the client's session has an inode open.
     pub is_open: &'a dyn Fn(Ino) -> TxnResult<bool>,
     /// Whether the client's session holds the write lease of a file.
@@ -88,7 +86,7 @@ fn retain<T>(items: &mut Vec<T>, check: impl Fn(&T) -> TxnResult<()>) -> TxnResu
 fn writes(request: &FsRequest) -> bool {
     use FsRequest as F;
     match request {
-        F::Lock(_) | F::Unlock { .. } | F::DropLocks { .. } => false,
+        F::Lock(_) | F::Unlock { .. } | F::DropLocks { .. } | F::ReturnLocks(_) => false,
         F::Lease(LeaseRequest::Open { access, .. }) => *access == Access::Write,
         F::Grant(request) => request.0.write,
         request => request.is_mutation(),
@@ -179,6 +177,7 @@ impl Guard<'_> {
             // These concern only the client's own session, or show no names.
             F::Unlock { .. }
             | F::DropLocks { .. }
+            | F::ReturnLocks(_)
             | F::MayDropLocks { .. }
             | F::AwaitRecall { .. }
             | F::ReportOverload(_)
@@ -191,6 +190,7 @@ impl Guard<'_> {
             F::TakeDelegation { .. }
             | F::TakeDelegations(_)
             | F::ReleaseDelegation { .. }
+            | F::Deposit(_)
             | F::LegacyFlushDelegated { .. }
             | F::FlushDelegated { .. } => allow(false),
             // These could remove limits that the administrator has set.
@@ -251,7 +251,9 @@ impl Guard<'_> {
             }
             LeaseRequest::ReportJob(_) => allow(false),
             LeaseRequest::RecallTree(top) => self.require_reachable(top.0),
-            LeaseRequest::Acquire { ino, .. } => self.require(*ino, WRITE).map(drop),
+            LeaseRequest::Acquire { ino, .. } | LeaseRequest::DropPages(Added(ino)) => {
+                self.require(*ino, WRITE).map(drop)
+            }
             // The grant proves that the client may write.
             LeaseRequest::Flush(flush) => match &mut flush.then {
                 Some(then) => self.set_attr(flush.ino, &mut then.changes),
@@ -267,6 +269,7 @@ impl Guard<'_> {
             VolumeRequest::Create { .. } | VolumeRequest::Remove { .. } | VolumeRequest::Schedule { .. } => {
                 allow(false)
             }
+            VolumeRequest::FreeName(Added((volume, _))) => self.require_owner(*volume),
             VolumeRequest::Take(new) => {
                 if new.uid == 0 && !self.is_root_of(new.volume)? {
                     new.uid = NOBODY;
@@ -314,7 +317,6 @@ impl Guard<'_> {
         check(&Guard {
             state: &View::open(self.state, snapshot)?,
             restrictions: Restrictions { dir: Some(top), ..self.restrictions },
-            version: self.version,
             is_open: &|_| Ok(false),
             has_write_lease: &|_| Ok(false),
         })
@@ -378,7 +380,7 @@ impl Guard<'_> {
     /// Binds a removal or rename to the entries that [`Self::remove`] has checked. If one of them changes before the
     /// request is applied, the state machine checks the new inode for a user other than root.
     fn bind(&self, checked: &mut Option<Box<KernelCheck>>, source: SeenEntry, target: SeenEntry) {
-        if !self.restrictions.no_root || self.version < CHECKED_REMOVALS {
+        if !self.restrictions.no_root {
             return;
         }
         let of_root = || Box::new(KernelCheck { uid: NOBODY, groups: Some(Vec::new()), source, target });

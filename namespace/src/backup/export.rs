@@ -5,10 +5,11 @@
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use wire::meta::{AuthorityText, BackupReply, BackupRequest};
 use wire::status::Status;
@@ -18,7 +19,6 @@ use crate::context::Context;
 use crate::error::Error;
 use crate::store::db::DbSnapshot;
 use crate::store::keys;
-use crate::sync::lock;
 
 /// The size of a page. It fits into the header of a reply.
 const PAGE_BYTES: usize = 512 << 10;
@@ -69,7 +69,7 @@ impl Exports {
                 db.with_snapshot(|state| export(state, Pages { requests, next: 0, last: Bytes::new() }))
             })
             .map_err(|error| failed(&error))?;
-        let mut snapshots = lock(&self.snapshots);
+        let mut snapshots = self.snapshots.lock();
         if snapshots.len() >= MAX_SNAPSHOTS {
             snapshots.pop_front();
         }
@@ -81,14 +81,14 @@ impl Exports {
     async fn read(&self, snapshot: u64, page: u64) -> Result<BackupReply, Status> {
         let (reply, answer) = oneshot::channel();
         {
-            let mut snapshots = lock(&self.snapshots);
+            let mut snapshots = self.snapshots.lock();
             let found =
                 snapshots.iter().position(|(id, _)| *id == snapshot).and_then(|at| snapshots.remove(at));
             snapshots.extend(found.filter(|(_, thread)| thread.send((page, reply)).is_ok()));
         }
         let Ok(bytes) = answer.await else { return Ok(BackupReply::Expired) };
         if bytes.as_ref().is_ok_and(Bytes::is_empty) {
-            lock(&self.snapshots).retain(|(id, _)| *id != snapshot);
+            self.snapshots.lock().retain(|(id, _)| *id != snapshot);
         }
         bytes.map(BackupReply::Page)
     }

@@ -15,7 +15,6 @@ use crate::bricks::chain::groups;
 use crate::bricks::chain::plan::{Facts, Space};
 use crate::bricks::replicated::desired_state;
 use crate::error::Error;
-use crate::sync::lock;
 
 /// Whether a brick is a serving or last-serving replica of any chain. Chains of a pool with one replica do not count,
 /// because the brick would stay for them and stall its other chains.
@@ -27,8 +26,8 @@ pub(super) fn serves(map: &ClusterMap, brick: BrickId) -> bool {
 /// The unreachable and the evicted bricks that serve no chain. The leader declares them dead once they have the current map, so the
 /// planner must not resync them.
 pub fn departing_bricks(bricks: &Bricks, map: &ClusterMap) -> BTreeSet<BrickId> {
-    let unreachable = lock(&bricks.leader.suspects).unreachable(Instant::now());
-    let evicted = lock(&bricks.leader.slow_disks).evicted();
+    let unreachable = bricks.leader.suspects.lock().unreachable(Instant::now());
+    let evicted = bricks.leader.slow_disks.lock().evicted();
     let both = unreachable.into_iter().map(|(incarnation, _)| incarnation).chain(evicted);
     both.map(|(brick, _)| brick).filter(|brick| !serves(map, *brick)).collect()
 }
@@ -43,7 +42,7 @@ impl Bricks {
 
     /// The bricks that count as slow.
     pub(super) fn slow_disks(&self) -> Vec<SlowDisk> {
-        lock(&self.leader.slow_disks).slow_for(self.ctx.config.slow_after, Instant::now())
+        self.leader.slow_disks.lock().slow_for(self.ctx.config.slow_after, Instant::now())
     }
 
     /// Whether the administrator has paused background work.
@@ -68,7 +67,7 @@ impl Bricks {
         let now = Instant::now();
         let truncating = self.ctx.counters()?.pending.into_keys().collect();
         let slow = self.slow_disks();
-        let heartbeats = lock(&self.leader.heartbeats);
+        let heartbeats = self.leader.heartbeats.lock();
         let space = heartbeats.reports().into_iter().map(|(brick, report)| (brick, Space::of(&report)));
         let limit = Duration::from_millis(desired.repair_after_ms);
         let mut lost = heartbeats.lost(map, desired, now);
@@ -80,10 +79,10 @@ impl Bricks {
             map.chains.values().any(|chain| chain.head().is_some() && !sizes.contains_key(&chain.id));
         let departing = departing_bricks(self, map);
         let informed = heartbeats.having_map(map).difference(&departing).copied().collect();
-        let pairs = lock(&self.leader.partitions).pairs(now);
+        let pairs = self.leader.partitions.lock().pairs(now);
         let long = pairs.iter().filter(|(_, since)| now.saturating_duration_since(**since) >= limit);
         let stopped_moves =
-            lock(&self.leader.stopped_rebalance).as_ref().map(|stopped| stopped.moves.clone());
+            self.leader.stopped_rebalance.lock().as_ref().map(|stopped| stopped.moves.clone());
         Ok(Facts {
             space: space.collect(),
             sizes,

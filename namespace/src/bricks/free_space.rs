@@ -8,7 +8,7 @@
 //!    (`unknown_space_is_not_low`).
 //! 4. A pool counts only its own chains. The fullest chain limits a placement group (`each_pool_has_its_own_space`).
 //! 5. In a cluster with several pools, space that a pool's chains cannot reach is neither used nor free
-//!    (`uneven_chains_use_no_space`). A cluster with one pool shows the capacity of its bricks, as 0.2.0 does.
+//!    (`uneven_chains_use_no_space`). A cluster with one pool shows the capacity of its bricks.
 //! 6. A coded pool whose bricks cannot hold one group has no free space (`coded_pool_needs_bricks_for_a_group`).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -230,7 +230,7 @@ mod tests {
         // Brick 0 is in every chain, and brick 3 has been drained.
         let mut map = map(4, &[(0, 1), (0, 2)]);
         let space = |map: &ClusterMap| total_and_free(map, &map.default_pool(), &nearly_empty(4));
-        assert_eq!(space(&map), (12_000, 5940), "the figures of 0.2.0");
+        assert_eq!(space(&map), (12_000, 5940));
         let other = PoolRecord::new(PoolId(1), "p".into(), None, Redundancy::Copies(1));
         map.pools.records.insert(PoolId(1), other);
         assert_eq!(space(&map), (5940 + 4 * 60 / 2, 5940));

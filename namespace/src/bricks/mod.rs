@@ -11,15 +11,15 @@ pub(crate) mod loops;
 pub mod replicated;
 pub(crate) mod requests;
 
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 
+use parking_lot::MutexGuard;
 use tokio::task::JoinSet;
 
 use crate::bricks::leader::heartbeats::Heartbeats;
 use crate::bricks::leader::rollback::SeenMaps;
 use crate::context::Context;
 use crate::context::stop::Stop;
-use crate::sync::lock;
 
 /// Serves requests from and about bricks, detects their failures and plans their chains.
 pub(crate) struct Bricks {
@@ -34,12 +34,12 @@ impl Bricks {
 
     /// Locks the table of heartbeats.
     pub(crate) fn heartbeats(&self) -> MutexGuard<'_, Heartbeats> {
-        lock(&self.leader.heartbeats)
+        self.leader.heartbeats.lock()
     }
 
     /// Locks the table of the maps that bricks have seen.
     pub(crate) fn seen_maps(&self) -> MutexGuard<'_, SeenMaps> {
-        lock(&self.leader.seen_maps)
+        self.leader.seen_maps.lock()
     }
 
     /// Resets the leader state, except for the seen maps. Piggybacked requests get numbers above `first_number`.

@@ -8,8 +8,9 @@ pub(crate) mod loops;
 pub mod replicated;
 pub(crate) mod requests;
 
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 
+use parking_lot::MutexGuard;
 use wire::map::ClusterMap;
 
 use crate::bricks::Bricks;
@@ -19,7 +20,6 @@ use crate::coherence::leader::read_leases::ReadLeases;
 use crate::coherence::leader::sessions::Sessions;
 use crate::context::Context;
 use crate::error::Error;
-use crate::sync::lock;
 use crate::tree::Tree;
 
 /// Serves requests about sessions, locks, leases and delegations, and the file operations that depend on them.
@@ -42,22 +42,22 @@ impl Coherence {
 
     /// Locks the table of sessions.
     pub(crate) fn sessions(&self) -> MutexGuard<'_, Sessions> {
-        lock(&self.leader.sessions)
+        self.leader.sessions.lock()
     }
 
     /// Locks the table of open files.
     pub(crate) fn opens(&self) -> MutexGuard<'_, Opens> {
-        lock(&self.leader.opens)
+        self.leader.opens.lock()
     }
 
     /// Locks the table of read leases.
     pub(crate) fn read_leases(&self) -> MutexGuard<'_, ReadLeases> {
-        lock(&self.leader.read_leases)
+        self.leader.read_leases.lock()
     }
 
     /// Locks the record of access grants.
     pub(crate) fn access_grants(&self) -> MutexGuard<'_, AccessGrants> {
-        lock(&self.leader.access_grants)
+        self.leader.access_grants.lock()
     }
 
     /// Resets the leader state for a term that begins with `map`. Glimpses get numbers above `first_number`.

@@ -8,7 +8,6 @@ use wire::meta::PoolChange;
 
 /// One change to the replicas of a chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename = "Step")]
 pub enum ChainStep {
     /// A brick becomes a replica and is resynced.
     Join {
@@ -94,7 +93,6 @@ pub struct PoolSize {
 
 /// Acknowledges that all live bricks have completed their pending truncation of a file that still exists.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename = "CutAck")]
 pub struct TruncationAck {
     /// The file.
     pub ino: Ino,
@@ -106,7 +104,6 @@ pub struct TruncationAck {
 
 /// Acknowledges that one brick has completed its pending truncation of a deleted file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename = "TrimAck")]
 pub struct PurgeAck {
     /// The file.
     pub ino: Ino,
@@ -124,14 +121,11 @@ pub type Incarnation = (BrickId, BootId);
 
 /// The decision on a partial partition: which of two bricks stops serving in the chains of the head.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename = "Verdict")]
 pub struct PartitionVerdict {
     /// The head that cannot reach the replica.
     pub head: BrickId,
     /// The unreachable replica.
-    #[serde(rename = "member")]
     pub replica: BrickId,
     /// The brick that stops serving: the head or the replica.
-    #[serde(rename = "out")]
     pub demoted: BrickId,
 }

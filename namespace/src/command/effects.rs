@@ -6,6 +6,7 @@ use wire::id::{BrickId, ChainId, Ino, SessionId};
 use wire::map::ClusterMap;
 use wire::meta::{Move, SessionClass, Timestamp};
 
+use crate::command::LogIndex;
 use crate::store::records::DelegationHolders;
 
 /// The changes of a batch that concern the leader state. They are only hints: the replicated state has all of them too.
@@ -33,6 +34,8 @@ pub struct Effects {
     pub changed: Vec<Ino>,
     /// The directories that were moved or removed.
     pub moves: Vec<Move>,
+    /// The inodes that lost their last link.
+    pub removed: Vec<Ino>,
     /// The new table of delegations, if it changed.
     pub delegations: Option<Arc<DelegationHolders>>,
     /// The delegated directories that other sessions need.
@@ -43,4 +46,6 @@ pub struct Effects {
     pub failed: Option<String>,
     /// The time of the last command.
     pub time: Option<Timestamp>,
+    /// The indexes of the last command before the batch, and of its own last one.
+    pub applied: Option<(LogIndex, LogIndex)>,
 }

@@ -18,7 +18,6 @@ pub type EntryName = (Ino, Name);
 
 /// An inconsistency as a scan saw it. The state machine verifies it again before the repair.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename = "Flaw")]
 pub enum Inconsistency {
     /// Not an inconsistency: creates the lost+found directory, identically on all servers.
     LostFound,
@@ -40,7 +39,6 @@ pub enum Inconsistency {
         /// The record's cookie.
         cookie: DirCookie,
         /// The inode's `ctime` at the scan, if its link count then exceeded the number of its entries.
-        #[serde(rename = "short")]
         missing_link_at: Option<Timestamp>,
     },
     /// An orphan record of an inode that does not exist.
@@ -50,7 +48,6 @@ pub enum Inconsistency {
     /// An inode has wrong totals of its extended attributes, or inconsistent times.
     Inode(Ino),
     /// A directory has more than one link.
-    #[serde(rename = "Extra")]
     ExtraLink {
         /// The directory.
         ino: Ino,
@@ -60,7 +57,6 @@ pub enum Inconsistency {
         keep: Option<EntryName>,
     },
     /// An inode's link count, size or parent disagrees with the entries.
-    #[serde(rename = "Names")]
     LinkCounts(InodeCounts),
     /// A directory is its own ancestor.
     Loop {
@@ -70,7 +66,6 @@ pub enum Inconsistency {
         name: EntryName,
     },
     /// The back link of an inode is wrong. It should refer to the inode's newest entry.
-    #[serde(rename = "Place")]
     BackLink {
         /// The inode.
         ino: Ino,
@@ -78,7 +73,6 @@ pub enum Inconsistency {
         named: Option<EntryName>,
     },
     /// A session's index of locked inodes disagrees with the locks on an inode.
-    #[serde(rename = "Holds")]
     LockIndex {
         /// The session.
         session: SessionId,
@@ -106,10 +100,8 @@ pub enum Inconsistency {
         session: SessionId,
     },
     /// A truncation record of a file without writers, or a lease record of an inode that does not exist.
-    #[serde(rename = "Cut")]
     LegacyTruncation(Ino),
     /// A pending truncation that names no brick.
-    #[serde(rename = "Trim")]
     PendingTruncation(Ino),
     /// The change journal has gaps, or entries beyond its end.
     Journal {
@@ -128,13 +120,11 @@ pub enum Inconsistency {
         index: JournalIndex,
     },
     /// The global counters are wrong.
-    #[serde(rename = "Tally")]
     Counters(CounterCorrection),
-    /// Back links, or the usage totals of directories and users, are wrong. Its repair holds all inodes in memory, so a
-    /// scan lists it only before [`wire::version::SCALED_UPKEEP`].
+    /// Back links, or the usage totals of directories and users, are wrong. Its repair holds all inodes in memory, so
+    /// only stored logs have it.
     Usage,
     /// An inode disagrees with its record of inline data.
-    #[serde(rename = "Content")]
     InlineData(Ino),
     /// The record with this key lacks one that derives from it. It is a stack, a layer, a snapshot or a value of the
     /// history.
@@ -211,14 +201,12 @@ pub struct LostDir {
 /// The counts of a scan for one inode. They stay valid while its `ctime` is the same, because every change of a link or
 /// an entry advances it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename = "Count")]
 pub struct InodeCounts {
     /// The inode.
     pub ino: Ino,
     /// The inode's `ctime` at the scan.
     pub ctime: Timestamp,
     /// The number of entries that refer to the inode.
-    #[serde(rename = "names")]
     pub links: u32,
     /// The number of entries in the directory.
     pub entries: u64,
@@ -231,20 +219,16 @@ pub struct InodeCounts {
 /// The amounts to add to the global counters. Commands change the records and the counters alike, so the amounts stay
 /// valid until the repair.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
-#[serde(rename = "Tally")]
 pub struct CounterCorrection {
     /// The number of earlier corrections. The state machine ignores this one if it has applied another since.
-    #[serde(rename = "seen")]
     pub earlier_corrections: u64,
     /// The correction to the number of inodes.
     pub inodes: i64,
     /// The correction to the number of orphans.
     pub orphans: i64,
     /// The correction to the number of files with pending truncations.
-    #[serde(rename = "trims")]
     pub truncations: i64,
     /// The correction to the number of pending truncations of each brick.
-    #[serde(rename = "owed")]
     pub pending: BTreeMap<BrickId, i64>,
 }
 
@@ -274,10 +258,8 @@ pub struct UsageCorrection {
 
 /// One action of a repair.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename = "Mended")]
 pub struct RepairAction {
     /// The action in words.
-    #[serde(rename = "what")]
     pub description: String,
     /// The inode whose path the report shows.
     pub at: Option<Ino>,
@@ -345,7 +327,7 @@ mod tests {
             (Inconsistency::Leftover(Added("ab".into())), "1b026162"),
         ];
         for (inconsistency, hex) in golden {
-            let bytes = wire::codec::in_version(4, || postcard::to_allocvec(&inconsistency)).unwrap();
+            let bytes = wire::codec::in_version(4, || postcard::to_vec(&inconsistency)).unwrap();
             let found: String = bytes.iter().map(|b| format!("{b:02x}")).collect();
             assert_eq!(found, hex.replace(' ', ""), "{inconsistency:?}");
             assert_eq!(postcard::from_bytes::<Inconsistency>(&bytes).unwrap(), inconsistency);

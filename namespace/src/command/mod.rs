@@ -55,7 +55,6 @@ pub struct Command {
     /// The proposer's time.
     pub at: Timestamp,
     /// The request that caused the command, if a retry must return the first result.
-    #[serde(rename = "who")]
     pub caller: Option<Caller>,
     /// The operation.
     pub op: Op,
@@ -87,7 +86,6 @@ pub enum Op {
     /// Frees orphans that no session has open.
     Reclaim(Vec<Ino>),
     /// Acknowledges the truncations of deleted files.
-    #[serde(rename = "TrimsDone")]
     PurgesDone(Vec<PurgeAck>),
     /// Adds bricks, and creates chains of them.
     AddBricks(Vec<BrickRegistration>),
@@ -96,7 +94,6 @@ pub enum Op {
         /// The brick's registration.
         brick: BrickRegistration,
         /// The bricks that are known to have run without a restart since before its previous incarnation ended.
-        #[serde(rename = "stayed")]
         survivors: BTreeSet<BrickId>,
     },
     /// Declares a brick dead.
@@ -118,7 +115,6 @@ pub enum Op {
     /// Verifies that these chunks are garbage, and records truncations for those that are.
     Collect(Vec<ChunkKey>),
     /// Creates a join token.
-    #[serde(rename = "MakeToken")]
     CreateToken {
         /// The token.
         token: NewToken,
@@ -169,7 +165,6 @@ pub enum Op {
     /// Applies the steps of a plan. Steps that no longer fit their chains are skipped.
     Move(Vec<ChainStep>),
     /// Resolves a partial partition between a head and a live replica: one of them stops serving in the head's chains.
-    #[serde(rename = "CutOff")]
     ResolvePartition(PartitionVerdict),
     /// Announces a new disk for a brick.
     ReplaceBrick {
@@ -183,7 +178,6 @@ pub enum Op {
         pools: wire::version::Since<5, Vec<wire::id::PoolId>>,
     },
     /// Chooses the chains for new files. Chains that do not exist are ignored.
-    #[serde(rename = "LayOut")]
     SetLayoutChains(BTreeSet<ChainId>),
     /// Changes the limits of the change journal.
     Journal(JournalLimits),
@@ -192,22 +186,17 @@ pub enum Op {
     /// Allows garbage collection to free the chunks of inodes that were lost in a rollback.
     FreeLost,
     /// Records the high-water marks of the bricks' journals.
-    #[serde(rename = "NoteRecords")]
     RecordHighWater(HighWaterMarks),
     /// [`Op::TruncationsDone`] as earlier versions logged it, without the freed bytes.
-    #[serde(rename = "CutsDone")]
     LegacyTruncationsDone(Vec<TruncationAck>),
     /// Starts a session like [`Op::OpenSession`], which earlier versions logged, but with a class.
     BeginSession(NewSession),
     /// Allows a brick whose disk was rolled back to register with the data that it has.
-    #[serde(rename = "TakeBack")]
     ForceAdmit(BrickId),
     /// Makes a live but unreachable brick leave the chains that other replicas serve.
-    #[serde(rename = "StepBack")]
     DemoteBrick(BrickId),
     /// Begins a leader term with this nonce. The nonce changes the map. Inode numbers continue above all that the
     /// previous leader may have allocated in a state that was lost.
-    #[serde(rename = "BeginReign")]
     BeginTerm(u64),
     /// Verifies an inconsistency, and repairs it if it still exists.
     Repair(Inconsistency),
@@ -222,7 +211,6 @@ pub enum Op {
     /// Declares these incarnations dead. The bricks of one command count as having failed at the same moment.
     BricksDead(Vec<Incarnation>),
     /// Acknowledges the truncations of files that still exist, after the rounds on their live bricks have ended.
-    #[serde(rename = "CutsCounted")]
     TruncationsDone {
         /// The files whose truncation is complete.
         acks: Vec<TruncationAck>,
@@ -231,7 +219,6 @@ pub enum Op {
     },
     /// Revokes the delegations of an unresponsive session, because other sessions need them. The session keeps
     /// everything else.
-    #[serde(rename = "LoseEstates")]
     RevokeDelegations(SessionId),
     /// Adopts a map that bricks have seen and this state does not know.
     Adopt(Box<ClusterMap>),
@@ -245,7 +232,6 @@ pub enum Op {
         owner: NodeId,
     },
     /// [`Op::CreateToken`] for clients with restrictions.
-    #[serde(rename = "MakeRestrictedToken")]
     CreateRestrictedToken {
         /// The token.
         token: NewToken,
@@ -255,7 +241,6 @@ pub enum Op {
         now: Timestamp,
     },
     /// Records a credential that was issued, renewed or seen.
-    #[serde(rename = "NoteCredential")]
     RecordCredential(CredentialInfo),
     /// Revokes the credential of a node, and ends its sessions.
     Revoke(NodeId),
@@ -277,6 +262,10 @@ pub enum Op {
     SaveGarbageCursor(Added<5, crate::store::records::GarbageCursor>),
     /// Makes a join token expire, with the tokens for the roles of its hosts.
     RevokeToken(Added<6, TokenHash>),
+    /// Applies the steps that a session has deposited and not flushed.
+    FlushDeposit(Added<6, (SessionId, wire::meta::Deposit)>),
+    /// Records the device of a brick.
+    ReportDevice(Added<6, (BrickId, wire::meta::Device)>),
 }
 
 fn serialize_version<S: serde::Serializer>(version: &Added<4, u16>, to: S) -> Result<S::Ok, S::Error> {
@@ -311,6 +300,7 @@ pub struct NewSession {
 
 /// The result of a successful command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "nearly every outcome is the large one")]
 pub enum Outcome {
     /// No result.
     Done,
@@ -325,14 +315,12 @@ pub enum Outcome {
     /// The number of a new brick.
     Added(BrickId),
     /// The reason why a command about bricks was rejected.
-    #[serde(rename = "Refused")]
     Rejected(BrickRejection),
     /// The number of replicas that joined or left chains.
     Moved(u64),
     /// The bounds and limits of the change journal.
     Journal(Journal),
     /// The actions of a repair, in order.
-    #[serde(rename = "Mended")]
     Repaired(Vec<RepairAction>),
     /// The totals of the entries that were deleted from a trash.
     Discarded {

@@ -3,8 +3,10 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use wire::id::{ChainId, GroupId, Ino, SessionId};
+use wire::meta::Name;
 use wire::meta::Timestamp;
 use wire::meta::volume::SnapshotRef;
+use wire::version::Added;
 
 use crate::store::jobs::{JobKey, Replacement};
 use crate::store::layers::{LayerId, Ticket};
@@ -23,6 +25,8 @@ pub enum SnapshotOp {
         /// The keys whose history to remove. Without any, the command completes the deletion if no history is left.
         keys: Vec<Bytes>,
     },
+    /// Releases the holds that commands have left behind.
+    Release(Added<6, Vec<(SnapshotRef, Name)>>),
 }
 
 /// The leader's commands about layers.

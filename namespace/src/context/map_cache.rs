@@ -1,13 +1,13 @@
 //! The newest cluster map in memory, with the changes that led to it.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use wire::id::MapEpoch;
 use wire::map::{ClusterMap, MapChange};
 
 use super::map_changes::MapChanges;
-use crate::sync::lock;
 
 /// Publishes each new map to the requests and loops.
 pub struct MapCache {
@@ -34,18 +34,18 @@ impl MapCache {
 
     /// The changes since a map, if the cache still has all of them.
     pub fn changes_since(&self, known: MapEpoch) -> Option<Vec<MapChange>> {
-        lock(&self.changes).since(known)
+        self.changes.lock().since(known)
     }
 
     /// Publishes the map that the state machine has written.
     pub fn set(&self, map: &Arc<ClusterMap>) {
-        let mut changes = lock(&self.changes);
+        let mut changes = self.changes.lock();
         changes.record(&self.current.send_replace(map.clone()), map);
     }
 
     /// Publishes a map that was read from the database, unless the state machine has published a newer one since.
     pub fn set_if_newer(&self, map: &Arc<ClusterMap>) {
-        let mut changes = lock(&self.changes);
+        let mut changes = self.changes.lock();
         if map.epoch > self.current.borrow().epoch {
             changes.record(&self.current.send_replace(map.clone()), map);
         }

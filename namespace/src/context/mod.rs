@@ -12,8 +12,9 @@ pub mod map_changes;
 pub mod stop;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use wire::fair::{Permit, Semaphore};
 use wire::id::MapEpoch;
@@ -21,7 +22,6 @@ use wire::map::ClusterMap;
 use wire::meta::{ClockReading, ClusterReply, FsRequest, ServerInfo, Timestamp};
 use wire::net::Net;
 use wire::status::Status;
-use wire::version::DISK_HEALTH;
 
 use crate::clock::ClusterClock;
 use crate::command::{Answer, Caller, Command, Op, Outcome};
@@ -34,7 +34,6 @@ use crate::metrics::Metrics;
 use crate::store::db::Db;
 use crate::store::keys;
 use crate::store::records::Counters;
-use crate::sync::lock;
 use crate::txn::{TxnError, TxnResult, load};
 
 /// The handles that every request and loop of one server uses.
@@ -107,12 +106,12 @@ impl Context {
 
     /// Keeps the cluster's clock from going back behind a time in the state.
     pub fn observe_time(&self, time: Timestamp) {
-        lock(&self.clock).observe(time, Timestamp::now(), std::time::Instant::now());
+        self.clock.lock().observe(time, Timestamp::now(), std::time::Instant::now());
     }
 
     /// Reads the cluster's clock and the system clock.
     pub fn read_clock(&self) -> ClockReading {
-        let mut clock = lock(&self.clock);
+        let mut clock = self.clock.lock();
         // In this order, a delay between the two readings cannot put the cluster's clock ahead of the system clock.
         let before = std::time::Instant::now();
         let system = Timestamp::now();
@@ -211,7 +210,10 @@ impl Context {
         }
         let _wait = wire::trace::wait("Raft log");
         // A holder has only seconds to release a broken lock.
-        let releases_lock = matches!(op, Op::Fs(FsRequest::Unlock { .. } | FsRequest::DropLocks { .. }));
+        let releases_lock = matches!(
+            op,
+            Op::Fs(FsRequest::Unlock { .. } | FsRequest::DropLocks { .. } | FsRequest::ReturnLocks(_))
+        );
         let _turn =
             if caller.is_some() && !releases_lock { Some(self.turn_of_session().await?) } else { None };
         let committed = self.log.propose(Command { at: self.read_clock().time, caller, op }).await?;
@@ -228,7 +230,7 @@ impl Context {
         match tokio::time::timeout(OVERLOADED_AFTER, self.session_commands.acquire(1)).await {
             Ok(turn) => Ok(turn),
             _ if self.applied_commands.load(Ordering::Relaxed) == before => Err(Status::Busy),
-            _ => Err(Status::overloaded(self.map().version())),
+            _ => Err(Status::OVERLOADED),
         }
     }
 
@@ -338,11 +340,7 @@ impl Context {
                 disk: None.into(),
             }]
         };
-        let mut servers = self.log.servers().unwrap_or_else(standalone);
-        if self.map().version() < DISK_HEALTH {
-            servers.iter_mut().for_each(|server| *server.disk = None);
-        }
-        servers
+        self.log.servers().unwrap_or_else(standalone)
     }
 
     /// Converts the failure of a query to the error for the caller. A failure of the store is also logged.

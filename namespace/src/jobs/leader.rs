@@ -2,7 +2,7 @@
 //!
 //! 1. The pause before a repetition doubles with each failure (`failed_work_is_repeated_less_and_less`).
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -14,6 +14,8 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(1800);
 const ATTEMPTS: u32 = 3;
 /// The most files whose failures are remembered.
 const MAX_FILES: usize = 65_536;
+/// The most stalled jobs that make way for others.
+const MAX_STALLED: usize = 1024;
 /// The most characters of a worker's reason that are kept.
 const REASON_CHARS: usize = 200;
 
@@ -59,6 +61,8 @@ pub struct RebuildFailure {
 pub struct Attempts {
     /// The copied bytes of each assignment.
     pub progress: HashMap<u64, u64>,
+    /// The cause of each stalled assignment.
+    pub stalled: BTreeMap<u64, String>,
     /// The failed conversions.
     pub files: HashMap<Ino, Failure>,
     /// The failed rebuilds.
@@ -72,6 +76,13 @@ impl Attempts {
     pub fn file_failed(&mut self, file: Ino, reason: &str, now: Instant) {
         let failure = Failure::after(self.files.get(&file), reason, now);
         self.files.insert(file, failure);
+    }
+
+    /// Records a stalled assignment. Past a limit it keeps its place, so that the workers get no further jobs.
+    pub fn stall(&mut self, id: u64, reason: &str) {
+        if self.stalled.len() < MAX_STALLED {
+            self.stalled.insert(id, reason.chars().take(REASON_CHARS).collect());
+        }
     }
 
     /// Records a failed rebuild.

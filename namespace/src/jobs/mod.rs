@@ -9,8 +9,9 @@ pub mod replicated;
 mod requests;
 mod space;
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use wire::id::SessionId;
@@ -20,7 +21,6 @@ use crate::coherence::Coherence;
 use crate::context::Context;
 use crate::context::stop::Stop;
 use crate::jobs::leader::Attempts;
-use crate::sync::lock;
 
 /// Starts conversions, gives jobs to workers, and takes their reports.
 pub(crate) struct Jobs {
@@ -55,7 +55,7 @@ impl Jobs {
 
     /// Starts the loops of a leader term.
     pub(crate) fn spawn_loops(self: &Arc<Self>, tasks: &mut JoinSet<()>, stop: &Stop) {
-        *lock(&self.attempts) = Attempts::default();
+        *self.attempts.lock() = Attempts::default();
         tasks.spawn(loops::dispatcher::run(self.clone(), stop.clone()));
         tasks.spawn(loops::log::run(self.clone(), stop.clone()));
         tasks.spawn(loops::scanner::run(self.clone(), stop.clone()));

@@ -83,7 +83,7 @@ pub fn adopt(txn: &mut Txn<'_>, newest: &ClusterMap) -> TxnResult<Outcome> {
     // The lost states may have had rollbacks of their own, and have skipped numbers for each.
     let missed = rollbacks(newest).saturating_sub(txn.counters.next_session / LOST_SESSIONS);
     let skips =
-        if map.version().max(before.version()) >= wire::version::LOSS_DETECTION { 1 + missed } else { 1 };
+        if map.version().max(before.version()) >= crate::gates::LOSS_DETECTION { 1 + missed } else { 1 };
     let lost_sessions = LOST_SESSIONS.saturating_mul(skips);
     let lost = (txn.counters.next_session, skip(txn.counters.next_session, lost_sessions)?);
     map.blocked.extend(&before.blocked);

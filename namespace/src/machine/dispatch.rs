@@ -1,6 +1,6 @@
 //! Passes each command to the concept that applies it.
 
-use wire::id::SessionId;
+use wire::id::{BrickId, SessionId};
 use wire::meta::{BrickRejection, FsReply, FsRequest, LeaseRequest, SessionClass};
 use wire::status::Status;
 use wire::version::Added;
@@ -8,7 +8,7 @@ use wire::version::Added;
 use crate::auth::replicated::{credentials, tokens};
 use crate::bricks::replicated::losses;
 use crate::bricks::replicated::membership::AcceptedLoss;
-use crate::bricks::replicated::{desired_state, high_water, membership, truncations};
+use crate::bricks::replicated::{desired_state, devices, high_water, membership, truncations};
 use crate::coherence::replicated::dedup::NumberedFlush;
 use crate::coherence::replicated::{clones, delegations, locks, sessions, write_leases};
 use crate::command::snapshots::LayerOp;
@@ -25,6 +25,23 @@ use crate::tree::replicated::{
 use crate::txn::{Txn, TxnResult};
 use crate::upgrade::replicated::raise_version;
 
+/// Changes a brick. If that takes its disk out of the cluster, it revokes the credential that lies on the disk.
+fn with_revocation<T>(
+    txn: &mut Txn<'_>,
+    brick: BrickId,
+    change: impl FnOnce(&mut Txn<'_>) -> TxnResult<T>,
+) -> TxnResult<T> {
+    let disk = |txn: &Txn<'_>| txn.map.bricks.get(&brick).map(|info| (info.store, info.node));
+    let before = disk(txn);
+    let result = change(txn)?;
+    if let Some((store, node)) = before
+        && disk(txn).is_none_or(|(now, _)| now != store)
+    {
+        credentials::revoke_of_disk(txn, node)?;
+    }
+    Ok(result)
+}
+
 pub(super) fn run(txn: &mut Txn<'_>, caller: Option<Caller>, op: &Op) -> TxnResult<Outcome> {
     match op {
         Op::Fs(request) => {
@@ -39,6 +56,9 @@ pub(super) fn run(txn: &mut Txn<'_>, caller: Option<Caller>, op: &Op) -> TxnResu
         Op::BeginSession(new) => sessions::open(txn, new).map(Outcome::Session),
         Op::EndSession { session, clean } => sessions::end(txn, *session, *clean).map(|()| Outcome::Done),
         Op::RevokeDelegations(session) => delegations::revoke(txn, *session).map(|()| Outcome::Done),
+        Op::FlushDeposit(Added((session, deposit))) => {
+            delegations::apply_deposit(txn, *session, deposit).map(|()| Outcome::Done)
+        }
         Op::Reclaim(inos) => {
             for ino in inos {
                 orphans::reclaim(txn, *ino)?;
@@ -57,7 +77,8 @@ pub(super) fn run(txn: &mut Txn<'_>, caller: Option<Caller>, op: &Op) -> TxnResu
         Op::PurgesDone(acks) => truncations::complete_purges(txn, acks).map(|()| Outcome::Done),
         Op::AddBricks(bricks) => membership::add(txn, bricks).map(|()| Outcome::Done),
         Op::RegisterBrick { brick, survivors: stayed } => {
-            membership::register(txn, brick, stayed).map(|()| Outcome::Done)
+            with_revocation(txn, brick.brick, |txn| membership::register(txn, brick, stayed))
+                .map(|()| Outcome::Done)
         }
         Op::BrickDead { brick, boot } => {
             membership::declare_dead(txn, &[(*brick, *boot)]).map(|()| Outcome::Done)
@@ -77,7 +98,12 @@ pub(super) fn run(txn: &mut Txn<'_>, caller: Option<Caller>, op: &Op) -> TxnResu
         Op::DrainBrick { brick, drain, force } => {
             desired_state::drain(txn, *brick, *drain, **force).map(brick_outcome)
         }
-        Op::RemoveBrick { brick, force } => desired_state::remove(txn, *brick, *force).map(brick_outcome),
+        Op::RemoveBrick { brick, force } => {
+            with_revocation(txn, *brick, |txn| desired_state::remove(txn, *brick, *force)).map(brick_outcome)
+        }
+        Op::ReportDevice(Added((brick, device))) => {
+            devices::record(txn, *brick, device).map(|()| Outcome::Done)
+        }
         Op::Rebalance { on } => desired_state::rebalance(txn, *on).map(|()| Outcome::Done),
         Op::Configure(change) => desired_state::configure(txn, change).map(|()| Outcome::Done),
         Op::Move(steps) => desired_state::apply_steps(txn, steps).map(Outcome::Moved),
@@ -186,6 +212,7 @@ fn mutate(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> TxnResu
         F::Unlock { ino, kind, owner, range } => locks::unlock(txn, (session, *owner), *ino, *kind, *range),
         F::BreakLock { ino, generation } => locks::break_lock(txn, *ino, *generation),
         F::DropLocks { ino, handle } => locks::drop_handle(txn, session, *ino, *handle),
+        F::ReturnLocks(returned) => locks::take_back(txn, session, &returned.0),
         F::SetQuota { of, limits } => usage::set(txn, *of, *limits),
         F::SetTrash { ino, rule } => trash::set(txn, *ino, *rule),
         F::TakeDelegation { dir, uid, reserve: numbers } => {
@@ -231,6 +258,7 @@ fn mutate(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> TxnResu
         | F::ReportOverload(_)
         | F::AwaitMoves(_)
         | F::EntryOf(_)
+        | F::Deposit(_)
         | F::TakeAppendLease { .. }
         | F::ReleaseAppendLease { .. }
         | F::List(_)

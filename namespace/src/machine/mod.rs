@@ -152,6 +152,7 @@ impl<S: Write> Machine<S> {
         let base = Cached::new(&*store);
         let mut txn = Txn::new(&base, self.counters.clone(), self.journal, map, settings);
         let mut answers = Vec::with_capacity(entries.len());
+        let applied_before = self.applied;
         for (index, command) in entries {
             self.applied = *index;
             answers.push(self.apply_one(&mut txn, command)?);
@@ -166,6 +167,7 @@ impl<S: Write> Machine<S> {
         let footprints = std::mem::take(&mut txn.footprints);
         let (mut changes, mut effects) = txn.into_changes();
         effects.time = entries.last().map(|(_, command)| command.at);
+        effects.applied = Some((applied_before, self.applied));
         changes.insert(keys::COUNTERS.to_vec(), Some(encode(&self.counters)?));
         changes.insert(keys::APPLIED.to_vec(), Some(encode(&self.applied)?));
         if self.journal != journal_before {

@@ -1,9 +1,10 @@
 //! Applies the commands about pools and storage classes. They join the map with the directory tree.
 
+use crate::gates::POOLS;
 use wire::id::PoolId;
 use wire::meta::{BrickRejection, PoolChange, PoolRejection};
 use wire::status::Status;
-use wire::version::{Added, POOLS};
+use wire::version::Added;
 
 use crate::bricks::chain;
 use crate::bricks::replicated::groups;

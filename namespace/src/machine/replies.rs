@@ -8,9 +8,9 @@
 
 use std::collections::BTreeMap;
 
+use crate::gates::SNAPSHOTS;
 use wire::id::CallSeq;
 use wire::meta::{FsRequest, LeaseRequest};
-use wire::version::SNAPSHOTS;
 
 use crate::command::{Answer, Op};
 use crate::config::{REPLIES_PER_SESSION, REPLIES_WITH_RELEASES};
@@ -41,6 +41,7 @@ fn answers_recall(op: &Op) -> bool {
             F::Lease(L::Flush(_) | L::Release(_) | L::Acquire { resume: Some(_), .. })
                 | F::FlushDelegated { .. }
                 | F::ReleaseDelegation { .. }
+                | F::ReturnLocks(_)
         )
     )
 }

@@ -7,15 +7,15 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use wire::meta::ServerDisk;
 
 use crate::config::ServerId;
 use crate::disk::Disk;
 use crate::store::db::current_dir;
-use crate::sync::lock;
 
 /// A disk hangs when one step has taken this long.
 pub(super) const HUNG_AFTER: Duration = Duration::from_secs(3);
@@ -38,20 +38,20 @@ impl Activity {
     }
 
     fn step_age(&self) -> Duration {
-        lock(&self.0).map_or(Duration::ZERO, |begun| begun.elapsed())
+        self.0.lock().map_or(Duration::ZERO, |begun| begun.elapsed())
     }
 }
 
 impl Busy<'_> {
     /// Records that a step has completed.
     pub fn next_step(&self) {
-        *lock(&self.0.0) = Some(Instant::now());
+        *self.0.0.lock() = Some(Instant::now());
     }
 }
 
 impl Drop for Busy<'_> {
     fn drop(&mut self) {
-        *lock(&self.0.0) = None;
+        *self.0.0.lock() = None;
     }
 }
 
@@ -74,17 +74,17 @@ impl DiskHealth {
     /// This server's disk, once it has been measured.
     pub fn own(&self) -> Option<ServerDisk> {
         let hung_ms = self.hung_for().map_or(0, |age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
-        lock(&self.measured).map(|disk| ServerDisk { hung_ms, ..disk })
+        self.measured.lock().map(|disk| ServerDisk { hung_ms, ..disk })
     }
 
     /// The disk of another server, as it has last reported it.
     pub fn of_other(&self, server: ServerId) -> Option<ServerDisk> {
-        lock(&self.others).get(&server).copied()
+        self.others.lock().get(&server).copied()
     }
 
     /// Replaces the reports of the other servers.
     pub fn set_others(&self, disks: BTreeMap<ServerId, ServerDisk>) {
-        *lock(&self.others) = disks;
+        *self.others.lock() = disks;
     }
 
     /// Measures the space of a namespace directory until the task is aborted.
@@ -92,7 +92,7 @@ impl DiskHealth {
         loop {
             let dir = dir.clone();
             match tokio::task::spawn_blocking(move || measure(&dir)).await.unwrap_or_else(|e| Err(e.into())) {
-                Ok(disk) => *lock(&self.measured) = Some(disk),
+                Ok(disk) => *self.measured.lock() = Some(disk),
                 Err(error) => tracing::debug!(%error, "could not measure the namespace's disk"),
             }
             tokio::time::sleep(MEASURE_EVERY).await;

@@ -8,15 +8,14 @@
 //! `servers_with_slow_disks_elect_a_leader` tests both.
 
 use std::future::Future;
-use std::sync::Mutex;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::task::{JoinError, block_in_place};
 use tokio::time::Instant;
 
 use super::disk_health::HUNG_AFTER;
-use crate::sync::lock;
 
 /// The timeout for a vote. The voter may have to finish another flush first.
 pub const VOTE_DEADLINE: Duration = HUNG_AFTER.saturating_mul(2);
@@ -28,12 +27,12 @@ pub struct ElectionPause(Mutex<Option<Instant>>);
 impl ElectionPause {
     /// Records that a vote has just been stored, and how long that took.
     pub fn record_vote(&self, took: Duration) {
-        *lock(&self.0) = Some(Instant::now() + 2 * took.min(HUNG_AFTER));
+        *self.0.lock() = Some(Instant::now() + 2 * took.min(HUNG_AFTER));
     }
 
     /// Whether the pause lasts.
     pub fn is_active(&self) -> bool {
-        lock(&self.0).is_some_and(|until| Instant::now() < until)
+        self.0.lock().is_some_and(|until| Instant::now() < until)
     }
 }
 

@@ -26,9 +26,10 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 
+use parking_lot::Mutex;
 use wire::high_water::HighWaterMark;
 use wire::id::ClusterId;
 
@@ -145,10 +146,6 @@ fn u32_at(bytes: &[u8], at: usize) -> u32 {
 
 fn u64_at(bytes: &[u8], at: usize) -> u64 {
     bytes.get(at..at + 8).and_then(|b| b.try_into().ok()).map_or(0, u64::from_le_bytes)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A parsed record whose checksum is valid.
@@ -308,7 +305,7 @@ impl Journal {
 
     /// Whether the next record should begin a new segment.
     pub fn is_full(&self) -> bool {
-        lock(&self.tail).offset >= SEGMENT_BYTES
+        self.tail.lock().offset >= SEGMENT_BYTES
     }
 
     /// Begins a new segment with the next record.
@@ -316,7 +313,7 @@ impl Journal {
     /// # Errors
     /// The writer thread has exited.
     pub fn rotate(&self) -> io::Result<()> {
-        let mut tail = lock(&self.tail);
+        let mut tail = self.tail.lock();
         self.submit(&mut tail)?;
         tail.segment += 1;
         tail.offset = HEADER_BYTES as u64;
@@ -325,7 +322,7 @@ impl Journal {
 
     /// The number of the current segment.
     pub fn segment(&self) -> u64 {
-        lock(&self.tail).segment
+        self.tail.lock().segment
     }
 
     /// Appends a record. The next [`Journal::sync`] writes it and makes it durable.
@@ -335,7 +332,7 @@ impl Journal {
     pub fn push(&self, kind: u8, body: &[u8]) -> io::Result<RecordLocation> {
         let length = u32::try_from(body.len()).ok().filter(|_| body.len() <= RECORD_BYTES);
         let length = length.ok_or_else(|| io::Error::new(ErrorKind::InvalidInput, "a record is too long"))?;
-        let mut tail = lock(&self.tail);
+        let mut tail = self.tail.lock();
         let Tail { segment, offset, number, .. } = *tail;
         if tail.piece.bytes.is_empty() {
             (tail.piece.segment, tail.piece.offset) = (segment, offset);
@@ -369,7 +366,7 @@ impl Journal {
 
     /// Calls `done` when everything pushed before is durable.
     pub fn sync(&self, done: Done) {
-        let mut tail = lock(&self.tail);
+        let mut tail = self.tail.lock();
         if let Err(error) = self.submit(&mut tail) {
             return done(Err(error));
         }
@@ -393,7 +390,7 @@ impl Journal {
     /// The disk fails.
     pub fn read(&self, location: RecordLocation) -> io::Result<Vec<u8>> {
         let file = {
-            let mut readers = lock(&self.readers);
+            let mut readers = self.readers.lock();
             match readers.get(&location.segment) {
                 Some(file) => file.clone(),
                 None => {
@@ -413,7 +410,7 @@ impl Journal {
     /// # Errors
     /// The disk fails.
     pub fn delete_before(&self, segment: u64) -> io::Result<()> {
-        lock(&self.readers).retain(|known, _| *known >= segment);
+        self.readers.lock().retain(|known, _| *known >= segment);
         let mut old = Vec::new();
         for entry in fs::read_dir(&self.dir)? {
             let name = entry?.file_name();
@@ -432,7 +429,7 @@ impl Journal {
 
 impl Drop for Journal {
     fn drop(&mut self) {
-        let mut tail = std::mem::take(&mut *lock(&self.tail));
+        let mut tail = std::mem::take(&mut *self.tail.lock());
         if self.submit(&mut tail).is_err() {
             tracing::error!("the log's writer thread exited early");
         }

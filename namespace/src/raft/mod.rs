@@ -5,6 +5,7 @@
 //! - [`log_store`] keeps entries and votes in a [`journal`], for as long as [`retention`] decides.
 //! - [`disk_health`] finds a disk that hangs or fills up, and [`election`] waits for one that is slow.
 //! - [`state_machine`] applies the entries, and [`snapshot`] transfers the whole state.
+//! - [`moves`] finds the servers that have got another address.
 //! - [`turn`] lets one joining host at a time become a server.
 //! - [`recover`] turns the last surviving server into a cluster of one.
 //!
@@ -19,6 +20,8 @@ mod election;
 pub mod journal;
 pub mod log_store;
 pub(crate) mod loops;
+mod messages;
+mod moves;
 mod pacing;
 mod peers;
 #[cfg(test)]
@@ -33,7 +36,9 @@ pub mod state_machine;
 mod turn;
 pub mod types;
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::coherence::Coherence;
 use crate::context::Context;

@@ -8,7 +8,7 @@
 //!    and that leader's lease relies on it (`restarted_server_delays_its_vote`).
 
 use std::future::Future;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,9 +18,10 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::error::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderError,
-    TransferLeaderRequest, VoteRequest, VoteResponse,
+    self, AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
+    VoteResponse,
 };
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use wire::codec;
@@ -28,9 +29,12 @@ use wire::id::CallSeq;
 use wire::meta::{MetaCall, MetaProtocol, MetaReply, MetaRequest};
 use wire::net::{CallError, Delivery, Endpoint, Net};
 use wire::status::Status;
+use wire::version::Added;
 
 use super::disk_health::DiskHealth;
 use super::election::{ElectionPause, VOTE_DEADLINE, outlast_timeout};
+use super::messages::{AppendEntriesResponse, VoteRequest, last_log_id};
+use super::moves::{Moves, Place};
 use super::pacing::{BATCH_INTERVAL, Pacer, SentCommit};
 use super::quorum_contact::QuorumContact;
 use super::retention::{Transfer, Transfers};
@@ -38,7 +42,6 @@ use super::snapshot::{Dir, FileInfo, Incoming, SnapshotRoot, list, part};
 use super::state_machine::{LogApplier, Snapshot};
 use super::types::{ServerNode, SnapshotMeta, Types, Vote};
 use crate::config::ServerId;
-use crate::sync::lock;
 
 /// The bytes of a snapshot in one message.
 const PART_BYTES: usize = 1 << 20;
@@ -50,6 +53,10 @@ const APPEND_DEADLINE: Duration = Duration::from_secs(5);
 const INSTALL_DEADLINE: Duration = Duration::from_secs(120);
 /// The database opens each file of a snapshot several times.
 const INSTALL_TIME_PER_FILE: Duration = Duration::from_secs(1);
+/// The timeout of an introduction.
+const INTRODUCTION_DEADLINE: Duration = Duration::from_secs(1);
+/// The target of an introduction, which any server takes.
+const ANY_SERVER: ServerId = 0;
 
 /// Why a server takes no part in a pre-vote during its [`ElectionPause`].
 const ELECTION_IN_PROGRESS: &str = "the last election may still complete";
@@ -71,6 +78,7 @@ enum Call {
     SnapshotBegin { files: Vec<FileInfo> },
     SnapshotPart { id: u64, file: u32, offset: u64, bytes: Bytes },
     SnapshotEnd { id: u64, vote: Vote, meta: SnapshotMeta },
+    Introduce(Added<6, Place>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -83,6 +91,7 @@ pub(super) enum Answer {
     Taken,
     Installed(SnapshotResponse<Types>),
     Failed(String),
+    Introduced(Added<6, (Place, Vec<Endpoint>)>),
 }
 
 /// Creates a [`Peer`] for each other server, and holds what they share.
@@ -93,6 +102,19 @@ pub struct Peers {
     pub health: Arc<DiskHealth>,
     pub transfers: Transfers,
     pub election_pause: Arc<ElectionPause>,
+    pub moves: Arc<Moves>,
+}
+
+impl Peers {
+    /// Tells whichever server is at an address where this one is. Returns the same of that server, and the addresses that it
+    /// knows.
+    pub(super) async fn introduce(&self, own: Place, to: Endpoint) -> Option<(Place, Vec<Endpoint>)> {
+        let peer = Peer { shared: self.clone(), target: ANY_SERVER, to, sent_commit: SentCommit::default() };
+        match peer.request(Call::Introduce(Added(own)), INTRODUCTION_DEADLINE).await {
+            Ok(Answer::Introduced(Added(answer))) => Some(answer),
+            _ => None,
+        }
+    }
 }
 
 impl RaftNetworkFactory<Types> for Peers {
@@ -132,7 +154,8 @@ impl Peer {
             request: MetaRequest::Peer,
         };
         let deadline = Instant::now() + timeout;
-        match self.shared.net.request::<MetaProtocol>(&self.to, &call, payload.into(), deadline).await {
+        let to = self.shared.moves.resolve(self.target, self.to);
+        match self.shared.net.request::<MetaProtocol>(&to, &call, payload.into(), deadline).await {
             Ok((MetaReply::Peer, payload)) => match codec::decode(&payload) {
                 Ok(Answer::Failed(text)) => Err(failed(text)),
                 Ok(answer) => Ok(answer),
@@ -220,13 +243,13 @@ fn paced<'s, W: Future<Output = ()> + Send + 's>(
 
 /// Returns when a follower should get new entries: at once if the quorum needs it.
 async fn wait_for_turn(pacer: Arc<Mutex<Pacer>>, server: ServerId) {
-    let is_needed = lock(&pacer).needs(server, Instant::now());
+    let is_needed = pacer.lock().needs(server, Instant::now());
     if !is_needed {
         tokio::time::sleep(BATCH_INTERVAL).await;
     }
 }
 
-type AppendReplies<'a> = BoxStream<'a, Rpc<StreamAppendResult<Types>>>;
+type AppendReplies<'a> = BoxStream<'a, Rpc<AppendResult<Types>>>;
 
 impl RaftNetworkV2<Types> for Peer {
     type SnapshotData = Arc<Dir>;
@@ -248,39 +271,48 @@ impl RaftNetworkV2<Types> for Peer {
         &mut self,
         mut rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Rpc<AppendEntriesResponse<Types>> {
+    ) -> Rpc<AppendResult<Types>> {
+        let previous = rpc.prev_log_id;
+        let last = last_log_id(&rpc);
         let is_measured = !rpc.entries.is_empty();
         if is_measured {
             let now = Instant::now();
-            lock(&self.shared.pacer).record_send(self.target, now);
+            self.shared.pacer.lock().record_send(self.target, now);
             rpc.leader_commit = self.sent_commit.next(rpc.leader_commit, now);
         }
         // openraft's timeout is that of a heartbeat, which is too short for entries.
         let timeout = if is_measured { APPEND_DEADLINE } else { option.hard_ttl() };
         let answer = self.request(Call::Append(rpc), timeout).await;
         if is_measured {
-            lock(&self.shared.pacer).record_reply(self.target, answer.is_ok(), Instant::now());
+            self.shared.pacer.lock().record_reply(self.target, answer.is_ok(), Instant::now());
         }
         match answer? {
-            Answer::Append(answer) => Ok(answer),
+            Answer::Append(answer) => answer.into_result(previous, last).ok_or_else(unexpected),
             _ => Err(unexpected()),
         }
     }
 
-    async fn vote(&mut self, rpc: VoteRequest<Types>, _option: RPCOption) -> Rpc<VoteResponse<Types>> {
+    async fn vote(&mut self, rpc: raft::VoteRequest<Types>, _option: RPCOption) -> Rpc<VoteResponse<Types>> {
         let peer = Peer { shared: self.shared.clone(), sent_commit: SentCommit::default(), ..*self };
-        let answer = outlast_timeout(async move { peer.request(Call::Vote(rpc), VOTE_DEADLINE).await });
+        let answer =
+            outlast_timeout(
+                async move { peer.request(Call::Vote(VoteRequest::of(rpc)), VOTE_DEADLINE).await },
+            );
         match answer.map_err(|error| RPCError::Network(NetworkError::from_string(error)))?? {
             Answer::Vote(answer) => Ok(answer),
             _ => Err(unexpected()),
         }
     }
 
-    async fn pre_vote(&mut self, rpc: VoteRequest<Types>, option: RPCOption) -> Rpc<VoteResponse<Types>> {
+    async fn pre_vote(
+        &mut self,
+        rpc: raft::VoteRequest<Types>,
+        option: RPCOption,
+    ) -> Rpc<VoteResponse<Types>> {
         if self.shared.election_pause.is_active() {
             return Err(RPCError::Unreachable(Unreachable::from_string(ELECTION_IN_PROGRESS)));
         }
-        match self.request(Call::PreVote(rpc), option.soft_ttl()).await? {
+        match self.request(Call::PreVote(VoteRequest::of(rpc)), option.soft_ttl()).await? {
             Answer::Vote(answer) => Ok(answer),
             _ => Err(unexpected()),
         }
@@ -294,12 +326,12 @@ impl RaftNetworkV2<Types> for Peer {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         let index = snapshot.meta.last_log_id.map_or(0, |last| last.index);
-        lock(&self.shared.transfers).insert(self.target, Transfer { index, reached: None });
+        self.shared.transfers.lock().insert(self.target, Transfer { index, reached: None });
         let sent = tokio::select! {
             sent = self.send_snapshot(vote, snapshot) => sent,
             closed = cancel => Err(StreamingError::Closed(closed)),
         };
-        let mut transfers = lock(&self.shared.transfers);
+        let mut transfers = self.shared.transfers.lock();
         match sent {
             Ok(_) => transfers.insert(self.target, Transfer { index, reached: Some(Instant::now()) }),
             Err(_) => transfers.remove(&self.target),
@@ -322,7 +354,11 @@ impl RaftNetworkV2<Types> for Peer {
 /// Decodes a message, and checks that it is addressed to server `id`.
 fn decode_for(id: ServerId, payload: &[u8]) -> Result<Call, Status> {
     let message: Message = codec::decode(payload).map_err(|_| Status::Malformed)?;
-    if message.to == id { Ok(message.call) } else { Err(Status::Forbidden) }
+    if message.to == id || matches!(message.call, Call::Introduce(_)) {
+        Ok(message.call)
+    } else {
+        Err(Status::Forbidden)
+    }
 }
 
 /// Serves the RPCs of other servers.
@@ -334,7 +370,7 @@ pub struct Receiver {
     /// Before this time, the server votes only in a leadership transfer.
     votes_from: Instant,
     quorum_contact: Arc<QuorumContact>,
-    election_pause: Arc<ElectionPause>,
+    peers: Peers,
 }
 
 impl Receiver {
@@ -345,7 +381,7 @@ impl Receiver {
         snapshots: Arc<SnapshotRoot>,
         abstains: Duration,
         quorum_contact: Arc<QuorumContact>,
-        election_pause: Arc<ElectionPause>,
+        peers: Peers,
     ) -> Self {
         Self {
             raft,
@@ -354,12 +390,16 @@ impl Receiver {
             incoming: Mutex::default(),
             votes_from: Instant::now() + abstains,
             quorum_contact,
-            election_pause,
+            peers,
         }
     }
 
+    fn vote(&self) -> Vote {
+        self.raft.metrics().borrow_watched().vote
+    }
+
     fn incoming(&self, id: u64) -> Result<Arc<Incoming>, String> {
-        let incoming = self.incoming.lock().unwrap_or_else(PoisonError::into_inner);
+        let incoming = self.incoming.lock();
         match &*incoming {
             Some((known, incoming)) if *known == id => Ok(incoming.clone()),
             _ => Err("another snapshot has begun".to_owned()),
@@ -384,7 +424,9 @@ impl Receiver {
         self.raft.metrics().borrow_watched().running_state.as_ref().map_err(text)?;
         match call {
             Call::Append(rpc) => {
-                let answer = self.raft.append_entries(rpc).await.map_err(text)?;
+                let last = last_log_id(&rpc);
+                let answer =
+                    AppendEntriesResponse::of(self.raft.append_entries(rpc).await.map_err(text)?, last);
                 // A sender with an outdated vote is a former leader, and proves no quorum.
                 if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
                     self.quorum_contact.record(Duration::ZERO);
@@ -396,14 +438,20 @@ impl Receiver {
             {
                 Err("the server has just started and does not vote yet".to_owned())
             }
-            Call::Vote(rpc) => self.raft.vote(rpc).await.map(Answer::Vote).map_err(text),
+            Call::Vote(rpc) => {
+                self.raft.vote(rpc.for_voter(self.vote())).await.map(Answer::Vote).map_err(text)
+            }
             Call::PreVote(rpc) => {
-                let answer = self.raft.pre_vote(rpc).await.map_err(text)?;
+                let answer = self.raft.pre_vote(rpc.for_voter(self.vote())).await.map_err(text)?;
                 // The request may have waited for the flush that begins the pause, so this check comes last.
-                if self.election_pause.is_active() {
+                if self.peers.election_pause.is_active() {
                     return Err(ELECTION_IN_PROGRESS.to_owned());
                 }
                 Ok(Answer::Vote(answer))
+            }
+            Call::Introduce(Added(other)) => {
+                let (own, known) = self.peers.moves.meet(&self.raft, other);
+                Ok(Answer::Introduced(Added((own, known))))
             }
             Call::Transfer(rpc) => {
                 self.raft.handle_transfer_leader(rpc).await.map(Answer::Transfer).map_err(text)
@@ -411,7 +459,7 @@ impl Receiver {
             Call::SnapshotBegin { files } => {
                 let snapshots = self.snapshots.clone();
                 let begun = blocking(move || Incoming::begin(&snapshots, files)).await.map_err(text)?;
-                let mut incoming = self.incoming.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut incoming = self.incoming.lock();
                 let id = incoming.as_ref().map_or(1, |(last, _)| last + 1);
                 *incoming = Some((id, Arc::new(begun)));
                 Ok(Answer::Begun { id })
@@ -445,7 +493,7 @@ mod tests {
     #[test]
     fn rpc_for_another_server_is_rejected() {
         let message =
-            postcard::to_stdvec(&Message { to: 7, call: Call::SnapshotBegin { files: Vec::new() } }).unwrap();
+            postcard::to_vec(&Message { to: 7, call: Call::SnapshotBegin { files: Vec::new() } }).unwrap();
         assert!(matches!(decode_for(7, &message), Ok(Call::SnapshotBegin { .. })));
         assert_eq!(decode_for(8, &message).unwrap_err(), Status::Forbidden);
         assert_eq!(decode_for(7, &message[..message.len() - 1]).unwrap_err(), Status::Malformed);

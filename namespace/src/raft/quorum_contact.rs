@@ -1,12 +1,10 @@
 //! Tracks a server's last contact with a quorum: a quorum's acknowledgement, or a message from another leader.
 
-use std::sync::Mutex;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use wire::meta::Downtime;
-
-use crate::sync::lock;
 
 /// A server without such contact for this long is partitioned. An election ends much sooner.
 const PARTITIONED_AFTER: Duration = Duration::from_secs(5);
@@ -24,13 +22,13 @@ impl Default for QuorumContact {
 impl QuorumContact {
     /// Records a contact that happened `ago`.
     pub fn record(&self, ago: Duration) {
-        let mut times = lock(&self.0);
+        let mut times = self.0.lock();
         times.1 = times.1.max(Instant::now().checked_sub(ago));
     }
 
     /// How long the server has been partitioned, if it is. Without any contact since the start, that is a lower bound.
     pub fn partitioned(&self) -> Option<Downtime> {
-        let (started, last) = *lock(&self.0);
+        let (started, last) = *self.0.lock();
         let silence = last.unwrap_or(started).elapsed();
         let ms = u64::try_from(silence.as_millis()).unwrap_or(u64::MAX);
         (silence >= PARTITIONED_AFTER).then_some(Downtime { ms, at_least: last.is_none() })

@@ -16,8 +16,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -25,6 +25,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::error::{ClientWriteError, Fatal, ForwardToLeader, LinearizableReadError, RaftError};
 use openraft::raft::ReadPolicy;
 use openraft::{ChangeMembers, Instant as _, ServerState, SnapshotPolicy};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -34,6 +35,7 @@ use wire::status::Status;
 
 use super::disk_health::DiskHealth;
 use super::log_store::Store;
+use super::moves::{self, Moves};
 use super::pacing::Pacer;
 use super::peers::{Peers, Receiver};
 use super::quorum_contact::QuorumContact;
@@ -45,7 +47,6 @@ use crate::command::Command;
 use crate::config::{ServerConfig, ServerId, Timing};
 use crate::error::Error;
 use crate::log::{Committed, Leadership, Log};
-use crate::sync::lock;
 
 /// The most reads that are queued for the next barrier. Further callers block.
 const BARRIER_QUEUE: usize = 4096;
@@ -67,10 +68,16 @@ pub enum MembershipError {
     Status(Status),
     /// The current membership does not allow the change.
     #[error("rejected: {0:?}")]
-    Rejected(ServerRejection),
+    Rejected(Box<ServerRejection>),
     /// The change did not complete. It may still take effect later.
     #[error("{0}")]
     Failed(String),
+}
+
+impl From<ServerRejection> for MembershipError {
+    fn from(rejection: ServerRejection) -> MembershipError {
+        MembershipError::Rejected(Box::new(rejection))
+    }
 }
 
 /// The time in which this server is certain to lead, without asking a quorum.
@@ -121,6 +128,7 @@ pub struct RaftLog {
     leading_since: Arc<Mutex<Instant>>,
     quorum_contact: Arc<QuorumContact>,
     health: Arc<DiskHealth>,
+    moves: Arc<Moves>,
     /// Notified when this server must stop permanently.
     leave: Arc<Notify>,
     tasks: Vec<JoinHandle<()>>,
@@ -194,16 +202,17 @@ impl RaftLog {
         let config = Arc::new(raft_config(timing)?);
         let pacer = Arc::<Mutex<Pacer>>::default();
         let transfers = Transfers::default();
-        let election_pause = store.election_pause();
+        let moves = Arc::new(Moves::new((id, endpoint)));
         let peers = Peers {
             net,
             pacer: pacer.clone(),
             health: health.clone(),
             transfers: transfers.clone(),
-            election_pause: election_pause.clone(),
+            election_pause: store.election_pause(),
+            moves: moves.clone(),
         };
         let replica = replica.with_activity(health.state.clone());
-        let raft = openraft::Raft::new(id, config, peers, store.clone(), replica)
+        let raft = openraft::Raft::new(id, config, peers.clone(), store.clone(), replica)
             .await
             .map_err(|error| failed(error.to_string()))?;
         if *founder && !raft.is_initialized().await.map_err(|error| failed(error.to_string()))? {
@@ -234,17 +243,17 @@ impl RaftLog {
             )),
             tokio::spawn(send_heartbeats(raft.clone(), health.clone(), timing.heartbeat)),
             tokio::spawn(health.clone().keep_measuring(dir)),
+            tokio::spawn(moves::follow(
+                raft.clone(),
+                peers.clone(),
+                quorum_contact.clone(),
+                settings.hints.clone(),
+            )),
             tokio::spawn(retention.run(raft.clone())),
             tokio::spawn(stop_on_notice(raft.clone(), leave.clone())),
         ];
-        let receiver = Receiver::new(
-            raft.clone(),
-            id,
-            snapshots,
-            timing.election_max,
-            quorum_contact.clone(),
-            election_pause,
-        );
+        let receiver =
+            Receiver::new(raft.clone(), id, snapshots, timing.election_max, quorum_contact.clone(), peers);
         Ok(Self {
             raft,
             id,
@@ -255,6 +264,7 @@ impl RaftLog {
             leading_since,
             quorum_contact,
             health,
+            moves,
             leave,
             tasks,
         })
@@ -305,7 +315,7 @@ impl RaftLog {
         let leads = |id: ServerId| metrics.current_leader == Some(id) && (id != self.id || leads_itself);
         let state = |(id, endpoint): (ServerId, Endpoint)| ServerInfo {
             id,
-            endpoint,
+            endpoint: self.moves.resolve(id, endpoint),
             votes: voters.contains(&id),
             leads: leads(id),
             last_log_index: if id == self.id { metrics.last_log_index } else { matched(&metrics, id) },
@@ -342,7 +352,7 @@ impl RaftLog {
         }
         let (silence, at_least) = match metrics.heartbeat.as_ref()?.get(&id)? {
             Some(replied) => (replied.elapsed(), false),
-            None if votes => (lock(&self.leading_since).elapsed(), true),
+            None if votes => (self.leading_since.lock().elapsed(), true),
             // The learner was added a moment ago.
             None => return None,
         };
@@ -419,7 +429,7 @@ impl RaftLog {
     pub async fn add(&self, id: ServerId, endpoint: Endpoint) -> Result<(), MembershipError> {
         for known in self.server_infos() {
             if (known.id == id) != (known.endpoint == endpoint) {
-                return Err(MembershipError::Rejected(ServerRejection::Conflicts(known)));
+                return Err(MembershipError::from(ServerRejection::Conflicts(known)));
             }
         }
         self.purge_first_entries().await?;
@@ -437,18 +447,6 @@ impl RaftLog {
         self.raft.change_membership(voters, true).await.map(|_| ()).map_err(|error| self.write_error(error))
     }
 
-    /// Changes the address of this server. It must be the only one, because others could not reach it to agree.
-    ///
-    /// # Errors
-    /// There are other servers, or this one does not lead.
-    pub async fn move_to(&self, endpoint: Endpoint) -> Result<(), MembershipError> {
-        if let Some(other) = self.server_infos().into_iter().find(|server| server.id != self.id) {
-            return Err(MembershipError::Rejected(ServerRejection::Conflicts(other)));
-        }
-        let change = ChangeMembers::SetNodes(BTreeMap::from([(self.id, ServerNode { endpoint })]));
-        self.raft.change_membership(change, true).await.map(drop).map_err(|error| self.write_error(error))
-    }
-
     /// Removes a server permanently.
     ///
     /// # Errors
@@ -457,10 +455,10 @@ impl RaftLog {
     pub async fn remove(&self, id: ServerId) -> Result<(), MembershipError> {
         let servers = self.server_infos();
         let Some(server) = servers.iter().find(|server| server.id == id) else {
-            return Err(MembershipError::Rejected(ServerRejection::Unknown));
+            return Err(MembershipError::from(ServerRejection::Unknown));
         };
         if server.leads {
-            return Err(MembershipError::Rejected(ServerRejection::IsLeader));
+            return Err(MembershipError::from(ServerRejection::IsLeader));
         }
         let change = if server.votes {
             self.check_quorum_without(id, &servers).await?;
@@ -502,7 +500,7 @@ impl RaftLog {
         }
         let is_unresponsive =
             |server: &ServerInfo| remaining.contains(&server.id) && !responsive.contains(&server.id);
-        Err(MembershipError::Rejected(ServerRejection::LosesQuorum {
+        Err(MembershipError::from(ServerRejection::LosesQuorum {
             unresponsive: self.server_infos().into_iter().filter(is_unresponsive).collect(),
             remaining: u32::try_from(remaining.len()).unwrap_or(u32::MAX),
         }))
@@ -516,7 +514,7 @@ impl RaftLog {
     pub async fn transfer_leadership(&self, to: ServerId) -> Result<(), MembershipError> {
         let voters: Vec<ServerInfo> = self.server_infos().into_iter().filter(|server| server.votes).collect();
         let Some(target) = voters.iter().find(|server| server.id == to) else {
-            return Err(MembershipError::Rejected(ServerRejection::Unknown));
+            return Err(MembershipError::from(ServerRejection::Unknown));
         };
         if !matches!(*self.leadership.borrow(), Leadership::Leading { .. }) {
             return Err(MembershipError::Status(self.not_leading()));
@@ -530,7 +528,7 @@ impl RaftLog {
         }
         if !responsive.contains(&to) {
             let now = self.server_infos().into_iter().find(|server| server.id == to);
-            return Err(MembershipError::Rejected(ServerRejection::Down(now.unwrap_or(*target))));
+            return Err(MembershipError::from(ServerRejection::Down(now.unwrap_or(*target))));
         }
         self.catch_up(to).await?;
         self.lease.is_surrendered.store(true, Ordering::SeqCst);
@@ -550,9 +548,9 @@ impl RaftLog {
             return Ok(());
         }
         let info = self.server_infos().into_iter().find(|known| known.id == server);
-        let server = info.ok_or(MembershipError::Rejected(ServerRejection::Unknown))?;
+        let server = info.ok_or(MembershipError::from(ServerRejection::Unknown))?;
         let entries = upto.unwrap_or(0).saturating_sub(server.last_log_index.unwrap_or(0));
-        Err(MembershipError::Rejected(ServerRejection::Lags { server, entries }))
+        Err(MembershipError::from(ServerRejection::Lags { server, entries }))
     }
 
     fn not_leading(&self) -> Status {
@@ -701,7 +699,8 @@ async fn track_leadership(
             let servers = &metrics.membership_config;
             if membership_id != *servers.log_id() {
                 membership_id = *servers.log_id();
-                lock(&pacer)
+                pacer
+                    .lock()
                     .set_voters(servers.membership().voter_ids().filter(|voter| *voter != id).collect());
             }
             let stopped = metrics.running_state.is_err();
@@ -724,7 +723,7 @@ async fn track_leadership(
         };
         let is_new = *publish.borrow() != now;
         if is_new && matches!(now, Leadership::Leading { .. }) {
-            *lock(&leading_since) = Instant::now();
+            *leading_since.lock() = Instant::now();
         }
         publish.send_if_modified(|known| std::mem::replace(known, now) != now);
         if metrics.changed().await.is_err() {

@@ -8,10 +8,11 @@
 //! 3. The log takes at most a quarter of the free space otherwise.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::disk_health::DiskHealth;
@@ -19,7 +20,6 @@ use super::log_store::Store;
 use super::state_machine::LogApplier;
 use super::types::Types;
 use crate::config::{MAX_LOG_ENTRIES, ServerId, Timing};
-use crate::sync::lock;
 
 /// The interval at which the log is compacted.
 const COMPACT_EVERY: Duration = Duration::from_secs(1);
@@ -106,7 +106,7 @@ impl Retention {
         let by_size = self.store.excess(self.timing.max_log_bytes.min(space / 4));
         let mut upto = by_count.max(by_size);
 
-        let mut transfers = lock(&self.transfers);
+        let mut transfers = self.transfers.lock();
         let followers = metrics.replication.iter().flatten().filter(|(id, _)| **id != self.id);
         transfers.retain(|receiver, _| followers.clone().any(|(id, _)| id == receiver));
         for (follower, matched) in followers {

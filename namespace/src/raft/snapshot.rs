@@ -10,13 +10,13 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::store::hold::DirGuard;
-use crate::sync::lock;
 
 /// The most files in a snapshot.
 const MAX_FILES: usize = 100_000;
@@ -171,7 +171,7 @@ impl Incoming {
         let Some(end) = offset.checked_add(bytes.len() as u64).filter(|end| *end <= file.bytes) else {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "a part does not fit its file"));
         };
-        lock(&self.complete).remove(&number);
+        self.complete.lock().remove(&number);
         let out = File::options().write(true).open(self.dir.path().join(&file.name))?;
         out.write_all_at(bytes, offset)?;
         if end == file.bytes { self.complete(number, file) } else { Ok(()) }
@@ -185,7 +185,7 @@ impl Incoming {
             return Err(io::Error::new(io::ErrorKind::InvalidData, what));
         }
         File::open(&path)?.sync_all()?;
-        lock(&self.complete).insert(number);
+        self.complete.lock().insert(number);
         Ok(())
     }
 
@@ -195,7 +195,7 @@ impl Incoming {
     /// A hash differs, or the disk fails.
     pub fn finish(&self) -> io::Result<Arc<Dir>> {
         for (number, file) in (0..).zip(&self.files) {
-            if !lock(&self.complete).contains(&number) {
+            if !self.complete.lock().contains(&number) {
                 self.complete(number, file)?;
             }
         }

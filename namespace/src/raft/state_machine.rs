@@ -9,7 +9,7 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use futures_util::{Stream, StreamExt};
@@ -17,6 +17,7 @@ use openraft::storage::{
     EntryResponder, RaftLogReader, RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine,
 };
 use openraft::{EntryPayload, Snapshot as RaftSnapshot};
+use parking_lot::Mutex;
 use wire::id::ClusterId;
 use wire::meta::Timestamp;
 
@@ -220,7 +221,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
         let (meta, snapshot) =
             self.made.take().unwrap_or_else(|| Err(other("the snapshot was already taken")))?;
         let newest = Some((meta.clone(), snapshot.clone()));
-        *self.newest.lock().unwrap_or_else(PoisonError::into_inner) = newest;
+        *self.newest.lock() = newest;
         Ok(RaftSnapshot { meta, snapshot })
     }
 }
@@ -262,13 +263,13 @@ impl RaftStateMachine<Types> for LogApplier {
         self.install(meta, snapshot.path()).map_err(other)?;
         drop(snapshot);
         let made = self.checkpoint()?;
-        *self.newest.lock().unwrap_or_else(PoisonError::into_inner) = Some(made);
+        *self.newest.lock() = Some(made);
         tracing::info!(last = %self.last.map_or(0, |id| id.index), "installed a snapshot");
         Ok(())
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
-        let newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let newest = self.newest.lock().clone();
         Ok(newest.map(|(meta, snapshot)| RaftSnapshot { meta, snapshot }))
     }
 }

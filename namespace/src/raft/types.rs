@@ -8,7 +8,6 @@ use crate::config::ServerId;
 
 /// A server's entry in the Raft membership.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename = "Member")]
 pub struct ServerNode {
     /// The address at which other servers and clients reach it.
     pub endpoint: Endpoint,

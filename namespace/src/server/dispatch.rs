@@ -213,6 +213,7 @@ impl Namespace {
             C::ReplaceBrick { brick, store, lose_data, pools } => {
                 self.ctx.propose_admin(Op::ReplaceBrick { brick, store, lose_data, pools }).await
             }
+            C::ReportDevice(report) => self.ctx.propose_admin(Op::ReportDevice(report)).await,
             C::ReportLoss(report) => self.bricks.report_loss(report.0).await,
             C::Suspect { brick, boot } => Ok(self.bricks.suspect(brick, boot)),
             C::DrainBrick { brick, drain, force } => {

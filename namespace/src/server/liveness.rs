@@ -3,9 +3,10 @@
 //! 1. If the process does not run for longer than a tick plus `stall`, it could receive no heartbeat, so the loop extends
 //!    all deadlines. Time that the loop spends on its own work is not a stall (`slow_work_is_not_a_stall`).
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tracing::warn;
 
@@ -13,7 +14,6 @@ use crate::bricks::loops::failure_detector::{declare_dead, resolve_partitions};
 use crate::coherence::loops::eviction::{evict_for_broken_locks, evict_unresponsive};
 use crate::context::stop::{Stop, stopped};
 use crate::server::namespace::Namespace;
-use crate::sync::lock;
 
 /// The interval at which the high-water marks of the bricks' journals are recorded.
 const HIGH_WATER_PERIOD: Duration = Duration::from_secs(10);
@@ -56,7 +56,7 @@ async fn keep_beating(namespace: &Namespace, detector: &Mutex<StallDetector>) {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        lock(detector).beat(Instant::now(), namespace.ctx.config.tick, namespace.ctx.config.stall);
+        detector.lock().beat(Instant::now(), namespace.ctx.config.tick, namespace.ctx.config.stall);
     }
 }
 
@@ -72,7 +72,7 @@ async fn check_deadlines(namespace: &Arc<Namespace>, detector: &Mutex<StallDetec
         }
         let now = Instant::now();
         let late = {
-            let mut detector = lock(detector);
+            let mut detector = detector.lock();
             // `keep_beating` may not have run since a stall.
             detector.beat(now, namespace.ctx.config.tick, namespace.ctx.config.stall);
             std::mem::take(&mut detector.stalled)

@@ -3,8 +3,9 @@
 //! The log owns an observer and the context owns the log. The observer therefore holds no context: it has to exist before
 //! the log starts, and a reference cycle would keep the database open.
 
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use wire::id::Ino;
@@ -16,7 +17,6 @@ use crate::clock::ClusterClock;
 use crate::command::effects::Effects;
 use crate::config::Config;
 use crate::context::map_cache::MapCache;
-use crate::sync::lock;
 use crate::{bricks, coherence, tree};
 
 /// The volatile state that follows the log, on the leader and on followers.
@@ -53,7 +53,7 @@ impl Observer {
             self.store_failure.get_or_init(|| failure.clone());
         }
         if let Some(time) = effects.time {
-            lock(&self.clock).observe(time, Timestamp::now(), std::time::Instant::now());
+            self.clock.lock().observe(time, Timestamp::now(), std::time::Instant::now());
         }
         self.coherence.observe_sessions(effects, now);
         if let Some(map) = &effects.map {

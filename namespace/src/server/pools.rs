@@ -12,7 +12,7 @@ use wire::map::ClusterMap;
 use wire::meta::{BrickRejection, FileKind, PoolChange, PoolRejection, PoolReply, PoolRequest};
 use wire::net::{Peer, Role};
 use wire::status::{FsError, Status};
-use wire::version::{Added, POOLS};
+use wire::version::Added;
 
 use crate::bricks::replicated::pools;
 use crate::command::bricks::PoolOp;
@@ -38,7 +38,6 @@ impl Namespace {
                     .await;
             }
             PoolRequest::ClassOf(ino) => return self.ctx.to_status(class_of(&*self.ctx.db, &map, ino)),
-            PoolRequest::Change(_) if map.version() < POOLS => Err(PoolRejection::NotFinalized),
             PoolRequest::Change(PoolChange::RemovePool(name)) => {
                 self.ctx
                     .read_blocking(move |ctx| {

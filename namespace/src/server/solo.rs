@@ -1,10 +1,11 @@
 //! The log of a server that runs without Raft. One thread applies all queued commands as a batch, flushes the database's
 //! write-ahead log once, and replies. The commands that arrive during the flush form the next batch.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Instant;
 
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{debug, error};
 use wire::net::BoxFuture;
@@ -52,12 +53,12 @@ impl Solo {
 
     /// Closes the queue. The first call returns the thread to join.
     fn close(&self) -> Option<JoinHandle<()>> {
-        drop(self.queue.lock().unwrap_or_else(PoisonError::into_inner).take());
-        self.thread.lock().unwrap_or_else(PoisonError::into_inner).take()
+        drop(self.queue.lock().take());
+        self.thread.lock().take()
     }
 
     fn queue(&self) -> Option<mpsc::Sender<Waiting>> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.queue.lock().clone()
     }
 
     /// Applies the queued commands, and returns when the thread has dropped the machine. Later proposals get `Busy`.

@@ -1,5 +1,6 @@
 //! Assembles the cluster status from the concepts.
 
+use wire::meta::volume::SnapshotStatus;
 use wire::meta::{ClusterReply, ClusterStatus};
 use wire::status::Status;
 
@@ -23,7 +24,10 @@ impl Namespace {
         if let Some(rollback) = &mut status.rollback {
             rollback.lacks_conversions = self.jobs.log_missed().is_some().into();
         }
-        let (snapshots, jobs) = (self.snapshots.status()?.into(), self.jobs.status()?.into());
-        Ok(ClusterStatus { skewed_clocks, snapshots, jobs, ..status })
+        let stalled_merges = self.jobs.stalled_merges().into();
+        let snapshots = SnapshotStatus { stalled_merges, ..self.snapshots.status()? }.into();
+        let jobs = self.jobs.status()?.into();
+        let expiring = self.auth.expiring(&status.map)?.into();
+        Ok(ClusterStatus { skewed_clocks, snapshots, jobs, expiring, ..status })
     }
 }

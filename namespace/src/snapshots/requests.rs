@@ -5,7 +5,7 @@ use tracing::warn;
 use wire::meta::volume::{SnapshotStatus, VolumeRequest};
 use wire::meta::{FsReply, FsRequest};
 use wire::status::Status;
-use wire::version::{Added, SNAPSHOT_SPACE, SNAPSHOTS};
+use wire::version::Added;
 
 use crate::coherence::requests::dispatch::RequestHeader;
 use crate::command::{Caller, Op, Outcome};
@@ -79,14 +79,10 @@ impl Snapshots {
         }
     }
 
-    /// The part of the cluster's status. It is empty while the cluster version has no snapshots.
+    /// The part of the cluster's status.
     pub(crate) fn status(&self) -> Result<SnapshotStatus, Error> {
-        if self.ctx.map().version() < SNAPSHOTS {
-            return Ok(SnapshotStatus::default());
-        }
         let workers = self.coherence.sessions().workers(Instant::now()).len() as u64;
-        let is_measured = self.ctx.map().version() >= SNAPSHOT_SPACE;
-        let returning = is_measured.then(|| space::returning(&*self.ctx.db)).transpose()?.into();
+        let returning = Some(space::returning(&*self.ctx.db)?).into();
         Ok(SnapshotStatus {
             workers,
             returning,

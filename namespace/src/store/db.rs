@@ -6,8 +6,9 @@
 use std::fs::{self, File, OpenOptions};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 
+use parking_lot::{Mutex, RwLock};
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, DB, Options, ReadOptions, WriteBatch, WriteOptions,
@@ -23,7 +24,6 @@ use crate::store::maps::decode_map;
 use crate::store::recent::Recent;
 use crate::store::resident::{PAGE_RECORDS, Resident};
 use crate::store::{Batch, Changes, Footprint, Read, Visit, Write, WriteObserver, identity, keys};
-use crate::sync::lock;
 
 /// The file that names the database's directory, if that is not [`identity::DB`].
 pub const POINTER: &str = "CURRENT-DB";
@@ -52,7 +52,7 @@ pub struct Db {
     _guard: DirGuard,
 }
 
-/// RocksDB's table format. It is explicit so that a newer RocksDB keeps writing files that 0.1.0 can read.
+/// RocksDB's table format. It is explicit so that a newer RocksDB keeps writing files that the last release can read.
 const TABLE_FORMAT: i32 = 7;
 /// The file with the high-water mark of the write-ahead log.
 const HIGH_WATER_FILE: &str = "db.reached";
@@ -204,7 +204,7 @@ impl Db {
     }
 
     fn current(&self) -> Arc<DB> {
-        self.db.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.db.read().clone()
     }
 
     /// Writes the buffered changes to RocksDB.
@@ -218,7 +218,7 @@ impl Db {
 
     /// Buffers a batch that the Raft log has made durable.
     fn write_logged(&self, changes: &Changes) -> Result<(), Error> {
-        let mut recent = lock(&self.recent);
+        let mut recent = self.recent.lock();
         if recent.add(changes) {
             self.drain(&mut recent)?;
         }
@@ -245,7 +245,7 @@ impl Db {
     }
 
     fn read_snapshot<T>(&self, fills_cache: bool, read: impl FnOnce(&DbSnapshot<'_>) -> T) -> T {
-        let drained = self.drain(&mut lock(&self.recent));
+        let drained = self.drain(&mut self.recent.lock());
         let db = self.current();
         read(&DbSnapshot { db: &db, snapshot: drained.map(|()| db.snapshot()), fills_cache })
     }
@@ -255,7 +255,7 @@ impl Db {
     /// # Errors
     /// The disk fails.
     pub fn flush(&self) -> Result<(), Error> {
-        self.drain(&mut lock(&self.recent))?;
+        self.drain(&mut self.recent.lock())?;
         Ok(self.current().flush()?)
     }
 
@@ -298,9 +298,9 @@ impl Db {
         let pointer = self.dir.join(POINTER);
         publish(&pointer, &self.dir.join("CURRENT-DB.new"), name.as_bytes(), 0o666).map_err(io(&pointer))?;
         {
-            let mut recent = lock(&self.recent);
+            let mut recent = self.recent.lock();
             *recent = loaded;
-            *self.db.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(db);
+            *self.db.write() = Arc::new(db);
         }
         self.remove_others(&path);
         Ok(())
@@ -351,14 +351,14 @@ fn walk(
 
 impl Read for Db {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
-        let recent = lock(&self.recent).get(key);
+        let recent = self.recent.lock().get(key);
         recent.map_or_else(|| Ok(self.current().get(key)?), Ok)
     }
 
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), Error> {
         let mut from = from.to_vec();
         loop {
-            let mut recent = lock(&self.recent);
+            let mut recent = self.recent.lock();
             let Some(page) = recent.resident.as_ref().and_then(|resident| resident.page(&from, to)) else {
                 if recent.has_any(&from, to) {
                     self.drain(&mut recent)?;

@@ -15,15 +15,14 @@
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use wire::id::ClusterId;
 use wire::publish::publish;
 use wire::version::{FORMAT_BASE, PROTOCOL_VERSION};
 
 use crate::error::Error;
-use crate::sync::lock;
 
 /// The file's name.
 pub const FILE: &str = "namespace.json";
@@ -64,7 +63,7 @@ impl DirFormat {
     /// # Errors
     /// The file cannot be read or replaced.
     pub fn admit(&self, version: u16) -> Result<(), Error> {
-        let mut admitted = lock(&self.admitted);
+        let mut admitted = self.admitted.lock();
         if version <= *admitted {
             return Ok(());
         }

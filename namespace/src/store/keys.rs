@@ -22,6 +22,8 @@ pub const DESIRED_STATE: &[u8] = b"Cwishes";
 pub const FORMER_STORES: &[u8] = b"Cformer";
 /// The disks that may replace a brick's disk even though that loses data, by brick.
 pub const LOSSY_REPLACEMENTS: &[u8] = b"Cgivenup";
+/// The device of each brick.
+pub const DEVICES: &[u8] = b"Cdevices";
 /// The evidence of lost file data.
 pub const LOSS: &[u8] = b"Closs";
 /// The high-water marks of the bricks' journals.
@@ -241,6 +243,7 @@ pub fn locks(ino: Ino, kind: LockKind) -> Vec<u8> {
     let kind = match kind {
         LockKind::Flock => 0,
         LockKind::Range => 1,
+        LockKind::Delegation(_) => 2,
     };
     numbered(b'L', ino.0, &[kind])
 }

@@ -101,6 +101,8 @@ pub struct Inode {
     pub overwrites: Since<5, Overwrites>,
     /// The number of the [separate quota](wire::meta::SeparateQuota) that counts it, or 0 for its owner's own.
     pub quota: Since<6, u8>,
+    /// See [`Attr::changes`].
+    pub changes: Since<6, u64>,
 }
 
 /// Bytes of lower layers that no reader sees through a certain layer. There may be others.
@@ -137,6 +139,7 @@ impl Inode {
             data: self.data.clone(),
             known_holes: self.known_holes.clone(),
             written: self.epochs,
+            changes: self.changes,
         }
     }
 
@@ -163,12 +166,10 @@ impl Inode {
 
 /// The inline data of a small file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename = "Content")]
 pub struct InlineRecord {
     /// The first bytes of the file. Zeros follow up to its size.
     pub bytes: Bytes,
     /// The session that is moving the data to bricks.
-    #[serde(rename = "taken_by")]
     pub moved_by: Option<SessionId>,
 }
 
@@ -196,7 +197,6 @@ pub struct Listed {
 
 /// Leads from an inode to one of its directory entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename = "Place")]
 pub struct BackLink {
     /// The directory.
     pub parent: Ino,
@@ -206,7 +206,6 @@ pub struct BackLink {
 
 /// The usage and quota of a directory tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(rename = "Tree")]
 pub struct TreeUsage {
     /// The parent directory. The root is its own parent.
     pub parent: Ino,
@@ -218,7 +217,6 @@ pub struct TreeUsage {
 
 /// The usage and quota of a user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(rename = "Owned")]
 pub struct UserUsage {
     /// The usage of the user's inodes, with or without a name.
     pub usage: Usage,
@@ -250,31 +248,25 @@ pub struct Session {
 
 /// A truncation of a file's chunks that some bricks have yet to carry out.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename = "Trim")]
 pub struct PendingTruncation {
     /// The file's chunk size, in bytes.
     pub chunk_bytes: u32,
     /// Those bricks, each with the file size to which it must truncate.
-    #[serde(rename = "owed")]
     pub pending: BTreeMap<BrickId, u64>,
 }
 
 /// The accounting of a pending truncation. The bricks must report how much it frees, because the size of a sparse file
 /// does not show that.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(rename = "Freeing")]
 pub struct ExpectedFree {
     /// The bytes that were already deducted from the file's allocation, because they cannot fit into its new size.
-    #[serde(rename = "taken")]
     pub deducted: u64,
     /// The most bytes that the truncation can free. Any more would come from writes that no client has reported.
-    #[serde(rename = "most")]
     pub max: u64,
 }
 
 /// A truncation under protocol 1 while the file was open for writing. Concurrent writes may have been discarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename = "Cut")]
 pub struct LegacyTruncation {
     /// The smallest size to which the file was truncated.
     pub size: u64,
@@ -283,7 +275,6 @@ pub struct LegacyTruncation {
     /// The `ctime` that this session knows by then.
     pub at: Timestamp,
     /// Any other writer that knows this `ctime` began to write after the truncation had completed.
-    #[serde(rename = "over")]
     pub completed: Option<Timestamp>,
 }
 
@@ -334,15 +325,12 @@ pub type DelegationHolders = BTreeMap<Ino, SessionId>;
 
 /// A mount's entry in the deduplication table for delegated operations.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename = "Teller")]
 pub struct DedupRecord {
     /// The mount's incarnation.
-    #[serde(rename = "life")]
     pub incarnation: BootId,
     /// The number of the last step that it flushed.
     pub upto: u64,
     /// The rejected steps of its last flush.
-    #[serde(rename = "refused")]
     pub rejected: Vec<(u64, FsError)>,
     /// The time of that flush.
     pub at: Timestamp,
@@ -375,10 +363,8 @@ pub struct Counters {
     /// The number of inodes without a name.
     pub orphans: u64,
     /// The number of files with a pending truncation.
-    #[serde(rename = "trims")]
     pub truncations: u64,
     /// The number of pending truncations of each brick.
-    #[serde(rename = "owed")]
     pub pending: BTreeMap<BrickId, u64>,
     /// The last snapshot that was taken in any volume, or 0. No snapshot has an inode with a higher number.
     pub last_snapshot: Since<4, SnapshotId>,
@@ -493,6 +479,7 @@ pub(crate) mod tests {
                 epochs: Default::default(),
                 overwrites: Default::default(),
                 quota: Default::default(),
+                changes: Default::default(),
                 parent: Ino(1),
                 next_cookie: DirCookie(16),
                 target: Bytes::from_static(b"ab"),
@@ -547,7 +534,7 @@ pub(crate) mod tests {
             },
             "01ac02090108010205",
         );
-        let versions = FileVersions { data: DataVersion(300), truncations: 2 };
+        let versions = FileVersions { data: DataVersion(300), truncations: 2, writer: None.into() };
         let grants = BTreeMap::from([(SessionId(6), DataVersion(300))]);
         golden(
             FileLease {

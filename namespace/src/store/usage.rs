@@ -33,7 +33,6 @@ impl Account {
 
 /// A change of a total.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
-#[serde(rename = "UsageDelta")]
 pub struct Delta {
     bytes: i64,
     files: i64,

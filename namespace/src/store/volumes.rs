@@ -28,6 +28,8 @@ pub struct Volume {
     pub deadline_s: Option<i64>,
     /// See [`VolumeInfo::frees_early`](wire::meta::volume::VolumeInfo::frees_early).
     pub frees_early: wire::version::Since<6, bool>,
+    /// See [`VolumeInfo::is_name_free`](wire::meta::volume::VolumeInfo::is_name_free).
+    pub is_name_free: wire::version::Since<6, bool>,
 }
 
 impl Volume {
@@ -157,6 +159,7 @@ mod tests {
             deep_file,
             deadline_s: Some(4),
             frees_early: false.into(),
+            is_name_free: false.into(),
         };
         golden(volume, "01010501020e06010902000108");
         let name = |text: &'static str| Name::new(text).unwrap();

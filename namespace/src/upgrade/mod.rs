@@ -6,6 +6,7 @@
 //!    (`finalization_names_old_processes_and_changes_nothing`).
 //! 4. A forced finalization evicts no session merely because the leader is new
 //!    (`finalization_is_repeated_after_the_leader_dies`).
+//! 5. No leader serves below [`wire::version::OLDEST_VERSION`] (`a_leader_raises_an_older_cluster_before_it_serves`).
 //!
 //! Safety does not depend on the third rule. An old program that appears later fails the handshake.
 
@@ -13,11 +14,12 @@ mod leader;
 pub mod replicated;
 mod requests;
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::coherence::Coherence;
 use crate::context::Context;
-use crate::sync::lock;
 use crate::upgrade::leader::CallerVersions;
 
 /// Serves the requests about the cluster version.
@@ -34,6 +36,6 @@ impl Upgrade {
 
     /// Forgets the versions of an earlier term. The processes may have restarted since.
     pub(crate) fn reset(&self) {
-        *lock(&self.callers) = CallerVersions::default();
+        *self.callers.lock() = CallerVersions::default();
     }
 }

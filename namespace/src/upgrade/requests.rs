@@ -7,21 +7,20 @@ use wire::id::{BrickId, SessionId};
 use wire::meta::{ClusterReply, Process, ProcessVersion, ServerInfo, UpgradeRequest, Versions};
 use wire::net::{Peer, Service};
 use wire::status::Status;
-use wire::version::Added;
+use wire::version::{Added, OLDEST_VERSION};
 
 use crate::command::Op;
-use crate::sync::lock;
 use crate::upgrade::Upgrade;
 
 impl Upgrade {
     /// Records the version of a brick that has registered or sent a heartbeat.
     pub(crate) fn record_brick(&self, brick: BrickId, peer: &Peer) {
-        lock(&self.callers).bricks.insert(brick, peer.version);
+        self.callers.lock().bricks.insert(brick, peer.version);
     }
 
     /// Records the version of a session that was opened or renewed.
     pub(crate) fn record_session(&self, session: SessionId, peer: &Peer) {
-        let mut callers = lock(&self.callers);
+        let mut callers = self.callers.lock();
         let is_new = callers.sessions.insert(session, peer.version).is_none();
         // Pruning at these sizes bounds the table, at a constant cost for each session.
         if is_new && callers.sessions.len().is_power_of_two() {
@@ -48,7 +47,7 @@ impl Upgrade {
             let sessions =
                 self.coherence.session_statuses().map_err(|error| self.ctx.store_failed(&error))?;
             let is_over = {
-                let callers = lock(&self.callers);
+                let callers = self.callers.lock();
                 callers.since.elapsed() >= self.ctx.config.session_renew * 2
                     || sessions.iter().all(|status| callers.sessions.contains_key(&status.session))
             };
@@ -68,7 +67,7 @@ impl Upgrade {
                 _ => return Ok(()),
             }
         }
-        self.raise().await?;
+        self.raise(target).await?;
         // This comes second, because an old mount would otherwise open a new session at once.
         for session in evicted {
             self.coherence.end_session(session).await?;
@@ -76,9 +75,7 @@ impl Upgrade {
         Ok(())
     }
 
-    /// Raises the cluster version to this program's.
-    async fn raise(&self) -> Result<(), Status> {
-        let version = self.ctx.net.protocol_version();
+    async fn raise(&self, version: u16) -> Result<(), Status> {
         if version > self.ctx.map().version() {
             self.ctx.propose(Op::RaiseVersion(Added(version))).await?;
             tracing::info!(version, "raised the cluster version");
@@ -86,18 +83,20 @@ impl Upgrade {
         Ok(())
     }
 
-    /// Before a term begins, raises the version of a new cluster, and of one that runs in a single process.
+    /// Raises the version before a term begins. A new cluster, and one that runs in a single process, get this program's.
+    /// Any other gets [`OLDEST_VERSION`], which the previous release speaks too.
     pub(crate) async fn raise_at_start(&self) -> Result<(), Status> {
         let map = self.ctx.map();
         let is_new = map.reign == 0 && map.bricks.is_empty();
-        if is_new || self.ctx.config.finalizes_at_start { self.raise().await } else { Ok(()) }
+        let finalizes = is_new || self.ctx.config.finalizes_at_start;
+        self.raise(if finalizes { self.ctx.net.protocol_version() } else { OLDEST_VERSION }).await
     }
 
     async fn versions(&self) -> Result<Versions, Status> {
         let servers = self.ctx.servers();
         let server_versions = self.ask_servers(&servers).await;
         let sessions = self.coherence.session_statuses().map_err(|error| self.ctx.store_failed(&error))?;
-        let (map, callers) = (self.ctx.map(), lock(&self.callers));
+        let (map, callers) = (self.ctx.map(), self.callers.lock());
         let with_version = |process| {
             let version = match &process {
                 Process::Namespace { id, .. } => server_versions.get(id),

@@ -187,9 +187,7 @@ fn brick_removal_never_loses_the_only_copy() {
         .collect();
     assert!(!both.is_empty());
     let before = world.machine.map();
-    for id in [0, 1] {
-        assert_eq!(remove(&mut world, id, true), rejected(BrickRejection::OnlyCopy(both.clone())));
-    }
+    assert_eq!(remove(&mut world, 1, true), rejected(BrickRejection::OnlyCopy(both)), "it served last");
     assert_eq!(world.machine.map(), before, "a rejected removal changes nothing");
     let back = BrickRegistration { host: "host1".into(), ..registration(1, 2, Endpoint::Memory(1)) };
     world.op(Op::RegisterBrick { brick: back, survivors: BTreeSet::new() }).unwrap();

@@ -262,9 +262,10 @@ fn replaced_disk_resyncs_and_old_disk_is_rejected() {
     world.op(replace(98, true)).unwrap();
     let (at, op) = (world.at(), register);
     let applied = world.batch(vec![namespace::command::Command { at, caller: None, op }]);
-    assert!(!applied.effects.lost_chains.is_empty());
+    let lost: BTreeSet<_> = applied.effects.lost_chains.iter().map(|(chain, _)| *chain).collect();
     let map = world.machine.map();
-    assert!(map.chains.values().all(|c| c.head() == Some(BrickId(0))));
+    assert!(!lost.is_empty() && lost.len() < map.chains.len());
+    assert!(map.chains.values().all(|chain| chain.head().is_none() == lost.contains(&chain.id)));
     let rejected = |world: &mut World, id: u32, store: StoreId| {
         let mut brick = registration(id, 9, Endpoint::Memory(1));
         brick.store = store;
@@ -354,11 +355,14 @@ fn evicted_writers_leave_no_tail() {
     world.assert_consistent();
     world.release(shared);
     assert_eq!(pending(&world, shared), [(0, 100), (1, 100)]);
-    // A session that ends cleanly causes no truncation.
-    let clean = world.written_file(ROOT, "clean", 100);
-    world.acquire(clean);
+    // A session that ends cleanly has released its flushed files, and discarded its writes to the others.
+    let [released, held] = ["released", "held"].map(|name| world.written_file(ROOT, name, 100));
+    world.acquire(released);
+    world.release(released);
+    world.acquire(held);
     world.op(Op::EndSession { session: live, clean: true }).unwrap();
-    assert!(pending(&world, clean).is_empty());
+    assert!(pending(&world, released).is_empty());
+    assert_eq!(pending(&world, held), [(0, 100), (1, 100)]);
     world.assert_consistent();
 }
 

@@ -95,18 +95,22 @@ fn read_bytes() -> u64 {
     counts.lines().find_map(|line| line.strip_prefix("rchar: ")).unwrap().parse().unwrap()
 }
 
-/// Looking up an absent key reads only a few blocks, even among millions of records.
-#[test]
-fn absent_key_lookup_reads_few_blocks() {
-    let dir = tempfile::tempdir().unwrap();
-    let db = Db::open_with(dir.path(), Durability::Log, DirGuard::default()).unwrap();
-    // The keys are scattered, so that files overlap and are compacted into a large one.
-    let key = |number: u64| number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes().to_vec();
-    for first in (0..2_000_000).step_by(10_000) {
-        db.write(&(first..first + 10_000).map(|number| (key(number), Some(vec![1]))).collect()).unwrap();
+mod slow {
+    use super::*;
+
+    /// Looking up an absent key reads only a few blocks, even among millions of records.
+    #[test]
+    fn absent_key_lookup_reads_few_blocks() {
+        let dir = tempfile::tempdir().unwrap();
+        let db = Db::open_with(dir.path(), Durability::Log, DirGuard::default()).unwrap();
+        // The keys are scattered, so that files overlap and are compacted into a large one.
+        let key = |number: u64| number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes().to_vec();
+        for first in (0..2_000_000).step_by(10_000) {
+            db.write(&(first..first + 10_000).map(|number| (key(number), Some(vec![1]))).collect()).unwrap();
+        }
+        let before = read_bytes();
+        (2_000_000..2_001_000).for_each(|number| assert_eq!(db.get(&key(number)).unwrap(), None));
+        let each = (read_bytes() - before) / 1000;
+        assert!(each < 32 << 10, "{each} bytes are read for each key");
     }
-    let before = read_bytes();
-    (2_000_000..2_001_000).for_each(|number| assert_eq!(db.get(&key(number)).unwrap(), None));
-    let each = (read_bytes() - before) / 1000;
-    assert!(each < 32 << 10, "{each} bytes are read for each key");
 }

@@ -107,6 +107,32 @@ impl World {
     }
 }
 
+/// Invariant 7 of `coherence::replicated::delegations`.
+#[test]
+fn late_step_fails_if_another_client_has_done_the_same() {
+    let mut world = World::new();
+    let dir = world.mkdir(ROOT, "dir");
+    let [linked, moved] = ["linked", "moved"].map(|text| world.file(dir, text));
+    world.delegate(dir, 0);
+    let ops = [
+        DelegatedOp::Link { parent: dir, name: name("first"), ino: linked },
+        DelegatedOp::Rename {
+            parent: dir,
+            name: name("moved"),
+            ino: moved,
+            new_parent: dir,
+            new_name: name("second"),
+        },
+    ];
+    let failed = world.flush_late(&ops, |world| {
+        world
+            .fs(FsRequest::Link { ino: linked, parent: dir, name: name("first"), checked: None.into() })
+            .unwrap();
+        world.rename((dir, "moved"), (dir, "second"), RenameMode::NoReplace).unwrap();
+    });
+    assert_eq!((failed, world.names(dir).len()), (vec![0, 1], 3));
+}
+
 /// Invariant 1 of `coherence::replicated::delegations`.
 #[test]
 fn only_the_holder_changes_a_delegated_directory() {
@@ -366,11 +392,11 @@ fn delegated_operation_encodings_are_pinned() {
         ),
     ];
     for (op, bytes) in golden {
-        assert_eq!(postcard::to_stdvec(&op).unwrap(), bytes, "{op:?}");
+        assert_eq!(postcard::to_vec(&op).unwrap(), bytes, "{op:?}");
         assert_eq!(postcard::from_bytes::<DelegatedOp>(bytes).unwrap(), op);
     }
     // The same holds for the command that revokes a session's delegations.
-    assert_eq!(postcard::to_stdvec(&Op::RevokeDelegations(SessionId(300))).unwrap(), [35, 0xac, 2]);
+    assert_eq!(postcard::to_vec(&Op::RevokeDelegations(SessionId(300))).unwrap(), [35, 0xac, 2]);
 }
 
 /// Steps from an ended session do not undo changes that were made since.
@@ -915,6 +941,32 @@ async fn only_a_delegation_for_removals_covers_files() {
     let list = List { dir: ROOT, start: PageStart::Near(name("file")), max: 9, with_attrs: true };
     let (FsReply::Page(page), _) = lister.leased(FsRequest::List(list)).await else { panic!("no page") };
     assert!(page.entries.iter().any(|entry| entry.ino == ino && entry.attr.is_none()), "{page:?}");
+}
+
+/// Invariant 3 of `coherence::requests::delegations`.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deposited_name_outlasts_the_delegation() {
+    let cluster = Cluster::new(0, |config| config.session_ttl = Duration::from_secs(1)).await;
+    let [holder, other] = cluster.clients().await;
+    let dir = holder.mkdir(ROOT, "dir").await;
+    let Ok(FsReply::Delegation { reserved, .. }) = holder.fs(take(dir, 2)).await else {
+        panic!("the directory was not delegated")
+    };
+    let deposit = |first: u64, op: &DelegatedOp| {
+        let steps = steps(holder.session, std::slice::from_ref(op));
+        FsRequest::Deposit(Added(Deposit { incarnation: BootId(7), first, steps, flushed: 0, dir }))
+    };
+    let lock = create(dir, "lock", reserved.first, false);
+    assert_eq!(holder.fs(deposit(1, &lock)).await, Ok(FsReply::Done));
+    let mkdir = FsRequest::Mkdir { parent: dir, name: name("lock"), new: new(0o755) };
+    assert_eq!(other.retried(mkdir).await, Err(FsError::Exists.into()));
+
+    let late = create(dir, "late", Ino(reserved.first.0 + 1), false);
+    assert_eq!(holder.fs(deposit(2, &late)).await, Ok(FsReply::Superseded));
+    let flushed = holder.fs(delegated_flush(holder.session, (7, 1), &[lock, late])).await;
+    assert!(matches!(&flushed, Ok(FsReply::Flushed { failures, .. }) if failures.is_empty()), "{flushed:?}");
+    assert_eq!(other.attr(FsRequest::GetAttr { ino: dir }).await.unwrap().size, 2);
+    cluster.assert_consistent().await;
 }
 
 /// An unresponsive client loses its delegations and keeps its session.

@@ -31,7 +31,7 @@ struct Growing {
 }
 
 fn bytes(value: &impl serde::Serialize) -> usize {
-    postcard::to_stdvec(value).unwrap().len()
+    wire::codec::encode(value).unwrap().len()
 }
 
 fn chains(layout: FileLayout, map: &ClusterMap) -> Vec<ChainId> {
@@ -195,7 +195,7 @@ fn map_grows_in_proportion_to_the_bricks() {
 /// The log of 0.1.0 has no command that allows compact tables, and existing files depend on the tables that it made.
 #[test]
 fn old_cluster_keeps_its_tables_and_grows() {
-    let mut cluster = Growing::new(World::new());
+    let mut cluster = Growing::new(World::at_version(wire::version::FORMAT_BASE));
     cluster.world.remove(keys::COMPACT_TABLES.to_vec());
     cluster.grow_to(60);
     let old = cluster.map();

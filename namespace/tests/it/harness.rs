@@ -15,6 +15,7 @@ use wire::id::{BootId, BrickId, CallSeq, ClusterId, DataVersion, Ino, NodeId, Se
 use wire::meta::*;
 use wire::net::Endpoint;
 use wire::status::{FsError, Status};
+use wire::version::{Added, PROTOCOL_VERSION};
 
 use crate::store::MemStore;
 
@@ -101,13 +102,24 @@ impl World {
     pub fn new() -> Self {
         World::over(Arc::new(MemStore::default()))
     }
+
+    /// See [`World::over_at`].
+    pub fn at_version(version: u16) -> Self {
+        World::over_at(Arc::new(MemStore::default()), version)
+    }
 }
 
 impl<S: Write> World<S> {
     pub fn over(store: Arc<S>) -> Self {
+        Self::over_at(store, PROTOCOL_VERSION)
+    }
+
+    /// Only tests of the replay of old logs ask for another version than the newest.
+    pub fn over_at(store: Arc<S>, version: u16) -> Self {
         let at = Timestamp { secs: 1000, nanos: 0 };
         let machine = Machine::open(store, CLUSTER, 2, at).unwrap();
         let mut world = Self { machine, now: 1000, seq: 1, session: SessionId(0) };
+        world.op(Op::RaiseVersion(Added(version))).unwrap();
         world.session = world.open_session(1);
         world
     }

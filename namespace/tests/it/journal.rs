@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use namespace::command::{Command, LogIndex, Op, Outcome};
 use namespace::config::JOURNAL_ENTRIES;
+use namespace::gates::SCALED_UPKEEP;
 use namespace::machine::Machine;
 use namespace::store::records::Counters;
 use namespace::store::{Read, keys};
@@ -14,7 +15,6 @@ use proptest::prelude::*;
 use wire::id::{DirCookie, Ino, JournalIndex};
 use wire::meta::*;
 use wire::status::{FsError, Status};
-use wire::version::{Added, SCALED_UPKEEP};
 
 use crate::harness::{CLUSTER, ROOT, World, acquire, empty_flush, flush, name, new, truncation, written};
 use crate::store::MemStore;
@@ -317,8 +317,7 @@ fn default_limit_grows_with_the_inodes() {
         (SCALED_UPKEEP, INODES, Some(1000), 1000),
         (SCALED_UPKEEP - 1, INODES, None, JOURNAL_ENTRIES),
     ] {
-        let mut world = World::new();
-        world.op(Op::RaiseVersion(Added(version))).unwrap();
+        let mut world = World::at_version(version);
         world.file(ROOT, "oldest");
         // The records claim that more inodes and more events have followed.
         let counters: Counters = load(world.store(), keys::COUNTERS).unwrap().unwrap();

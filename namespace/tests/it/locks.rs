@@ -8,6 +8,7 @@ use proptest::prelude::*;
 use wire::id::{Ino, LockGeneration, LockHandle, LockOwner, SessionId};
 use wire::meta::*;
 use wire::status::{FsError, Status};
+use wire::version::Added;
 
 use crate::harness::{ROOT, World};
 
@@ -222,7 +223,7 @@ fn locks_have_limits() {
     assert_fails(locks.lock(locker, LockKind::Range, backwards, LockMode::Shared), FsError::Invalid);
     let part = LockRange { start: 0, end: 4 };
     assert_fails(locks.lock(locker, LockKind::Flock, part, LockMode::Shared), FsError::Invalid);
-    let max = namespace::config::LOCKS_PER_FILE as u64;
+    let max = wire::meta::lock_table::LOCKS_PER_FILE as u64;
     for n in 0..max {
         let byte = LockRange { start: n * 2, end: n * 2 };
         assert!(matches!(
@@ -317,4 +318,46 @@ fn broken_lock_is_held_until_its_handle_releases_it() {
     locks.world.op(Op::EndSession { session: ended, clean: false }).unwrap();
     assert_eq!(recalls(&locks, 0), []);
     locks.world.assert_consistent();
+}
+
+/// Invariant 2 of `coherence::replicated::locks`.
+#[test]
+fn a_delegation_excludes_every_lock_until_it_is_returned() {
+    let mut locks = Locks::new();
+    let handle = LockHandle(9);
+    let ino = locks.ino;
+    let holder = Locker(0, 1, 1);
+    let other = Locker(1, 1, 1);
+    let delegate = || FsRequest::Lock(LockRequest::for_delegation(ino, handle));
+    let take =
+        |locks: &mut Locks, locker, kind| locks.lock(locker, kind, LockRange::ALL, LockMode::Exclusive);
+    let is_granted = |reply| matches!(reply, Ok(FsReply::Locked { .. }));
+    assert!(is_granted(take(&mut locks, holder, LockKind::Flock)));
+    let (_, stored) = locks.held()[0];
+    assert_eq!(locks.call(1, delegate()), Ok(FsReply::LockedBy(None)), "another session has a lock");
+    assert!(is_granted(locks.call(0, delegate())));
+
+    for (locker, kind) in [holder, other].into_iter().zip(LockKind::OF_PROGRAMS) {
+        let reply = take(&mut locks, locker, kind);
+        assert!(matches!(reply, Ok(FsReply::LockedBy(Some(lock))) if lock.is_delegation()), "{reply:?}");
+    }
+    assert!(!is_granted(locks.call(1, delegate())));
+    let breaking = FsRequest::BreakLock { ino, generation: stored.generation };
+    assert_eq!(locks.call(1, breaking), Err(Status::Busy));
+
+    // The holder has released its `flock`, and has granted a range.
+    let granted = LockHeld { generation: LockGeneration(u64::MAX), ..stored };
+    let hand_in = || {
+        FsRequest::ReturnLocks(Added(ReturnedLocks { ino, handle, locks: vec![(LockKind::Range, granted)] }))
+    };
+    assert_eq!(locks.call(1, hand_in()), Ok(FsReply::Done));
+    assert!(!is_granted(take(&mut locks, other, LockKind::Flock)), "only the holder returns a delegation");
+    assert_eq!(locks.call(0, hand_in()), Ok(FsReply::Done));
+    let Ok(FsReply::LockedBy(Some(blocker))) = take(&mut locks, other, LockKind::Range) else {
+        panic!("the range is free")
+    };
+    let Ok(FsReply::Locked { generation, .. }) = take(&mut locks, other, LockKind::Flock) else {
+        panic!("the flock is still held")
+    };
+    assert!(stored.generation < blocker.generation && blocker.generation < generation);
 }

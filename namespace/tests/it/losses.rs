@@ -11,17 +11,10 @@ use wire::map::{ClusterMap, Epochs};
 use wire::meta::*;
 use wire::net::Endpoint;
 use wire::ranges::{HoleChanges, Ranges};
-use wire::version::{Added, LOSS_DETECTION};
+use wire::version::Added;
 
 use crate::harness::{ROOT, World, registration, written};
 use crate::snapshots::clone_file;
-
-/// Two bricks, whose chains have a copy on each.
-fn pair() -> (World, Ino) {
-    let (mut world, volume) = World::with_volume();
-    world.op(Op::RaiseVersion(Added(LOSS_DETECTION))).unwrap();
-    (world, volume)
-}
 
 fn kill(world: &mut World, bricks: &[u32]) {
     world.op(Op::BricksDead(bricks.iter().map(|id| (BrickId(*id), BootId(1))).collect())).unwrap();
@@ -77,7 +70,7 @@ fn chain_never_continues_from_an_empty_disk() {
         },
     ];
     for history in histories {
-        let (mut world, _) = pair();
+        let (mut world, _) = World::with_volume();
         let before = world.machine.map();
         history(&mut world);
         assert!(!losses::read(world.store()).unwrap().is_any());
@@ -93,7 +86,7 @@ fn chain_never_continues_from_an_empty_disk() {
 #[test]
 fn dead_bricks_are_removed_in_any_order_once_their_data_is_given_up() {
     for (deaths, order) in [(&[&[0, 1][..]][..], [0, 1]), (&[&[0], &[1]], [0, 1]), (&[&[0], &[1]], [1, 0])] {
-        let (mut world, _) = pair();
+        let (mut world, _) = World::with_volume();
         let before = world.machine.map();
         deaths.iter().for_each(|bricks| kill(&mut world, bricks));
         for brick in order.map(BrickId) {
@@ -106,7 +99,7 @@ fn dead_bricks_are_removed_in_any_order_once_their_data_is_given_up() {
 
 #[test]
 fn outdated_replica_continues_with_a_gap() {
-    let (mut world, volume) = pair();
+    let (mut world, volume) = World::with_volume();
     let files = ["unchanged", "changed", "saved"].map(|name| world.file(volume, name));
     files.iter().for_each(|file| drop(write(&mut world, *file, (0..100).into())));
     kill(&mut world, &[0]);
@@ -135,7 +128,7 @@ fn outdated_replica_continues_with_a_gap() {
 
 #[test]
 fn survivor_leaves_its_lost_chains() {
-    let (mut world, volume) = pair();
+    let (mut world, volume) = World::with_volume();
     let [saved, empty] = ["saved", "empty"].map(|name| world.file(volume, name));
     let plain = world.file(ROOT, "plain");
     [saved, plain].into_iter().for_each(|file| drop(write(&mut world, file, (0..100).into())));
@@ -160,7 +153,7 @@ fn survivor_leaves_its_lost_chains() {
 
 #[test]
 fn known_data_follows_truncations_holes_and_clones() {
-    let (mut world, _) = pair();
+    let (mut world, _) = World::with_volume();
     let file = world.file(ROOT, "file");
     write(&mut world, file, Ranges::from_iter([0..5000, 9000..20_000]));
     let before = world.acquire(file).versions.truncations;
@@ -181,7 +174,7 @@ fn known_data_follows_truncations_holes_and_clones() {
 
 #[test]
 fn known_holes_follow_writes_truncations_and_clones() {
-    let (mut world, _) = pair();
+    let (mut world, _) = World::with_volume();
     let file = world.file(ROOT, "file");
     assert_eq!(
         *write(&mut world, file, Ranges::from_iter([0..100, 900..1000])).known_holes,
@@ -212,7 +205,7 @@ fn known_holes_follow_writes_truncations_and_clones() {
 
 #[test]
 fn lost_writer_leaves_no_known_hole() {
-    let (mut world, _) = pair();
+    let (mut world, _) = World::with_volume();
     let [released, leased] = ["released", "leased"].map(|name| world.file(ROOT, name));
     for file in [released, leased] {
         write(&mut world, file, (900..1000).into());
@@ -226,7 +219,7 @@ fn lost_writer_leaves_no_known_hole() {
 
 #[test]
 fn check_clears_only_what_it_has_examined() {
-    let (mut world, _) = pair();
+    let (mut world, _) = World::with_volume();
     let mut report = |report| {
         world.op(Op::ReportLoss(Added(report))).unwrap();
         losses::read(world.store()).unwrap().is_any()
@@ -241,7 +234,7 @@ fn check_clears_only_what_it_has_examined() {
 #[test]
 fn readers_are_listed_with_their_snapshots() {
     const CLONES: usize = 700;
-    let (mut world, volume) = pair();
+    let (mut world, volume) = World::with_volume();
     let file = world.file(volume, "file");
     write(&mut world, file, (0..100).into());
     world.snapshot(volume, "first");

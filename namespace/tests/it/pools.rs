@@ -5,13 +5,14 @@ use std::sync::atomic::Ordering;
 
 use namespace::command::bricks::PoolOp;
 use namespace::command::{Op, Outcome};
+use namespace::gates::{POOLS, SMALL_FILE_RULE};
 use namespace::machine::Machine;
 use wire::id::{BootId, BrickId, Ino, PoolId, StoreId};
 use wire::map::{Code, Redundancy};
 use wire::meta::*;
 use wire::net::{Endpoint, Role};
 use wire::status::{FsError, Status};
-use wire::version::{Added, POOLS, SMALL_FILE_RULE};
+use wire::version::Added;
 
 use crate::cluster::{Cluster, call, until};
 use crate::harness::{CLUSTER, ROOT, World, name, new, registration};
@@ -43,16 +44,14 @@ fn brick(id: u32) -> BrickRegistration {
     BrickRegistration { host: format!("host{}", id / 2), ..registration(id, 1, Endpoint::Memory(1)) }
 }
 
-fn released() -> World {
-    let mut world = World::new();
+fn six_bricks_at(version: u16) -> World {
+    let mut world = World::at_version(version);
     world.op(Op::AddBricks((0..6).map(brick).collect())).unwrap();
     world
 }
 
-fn finalized() -> World {
-    let mut world = released();
-    world.op(Op::RaiseVersion(Added(POOLS))).unwrap();
-    world
+fn six_bricks() -> World {
+    six_bricks_at(wire::version::PROTOCOL_VERSION)
 }
 
 fn apply(world: &mut World, op: PoolOp) -> Result<(), PoolRejection> {
@@ -69,7 +68,7 @@ fn change(world: &mut World, change: PoolChange) -> Result<(), PoolRejection> {
 
 /// A cluster with the directory `/scratch`, whose class and pool have one copy.
 fn with_scratch() -> (World, PoolId, Ino) {
-    let mut world = finalized();
+    let mut world = six_bricks();
     let dir = world.mkdir(ROOT, "scratch");
     for step in
         [create("one", Redundancy::Copies(1)), class("scratch", "one", None), set_class(dir, Some("scratch"))]
@@ -95,7 +94,7 @@ fn register_new_disk(world: &mut World, id: u32) -> Result<Outcome, Status> {
 
 #[test]
 fn existing_cluster_becomes_the_pool_default_and_keeps_its_chains() {
-    let mut world = released();
+    let mut world = six_bricks_at(POOLS - 1);
     let file = world.written_file(ROOT, "old", 1 << 30);
     let (before, layout) = (world.machine.map(), world.attr(file).layout);
     assert_eq!(change(&mut world, create("one", Redundancy::Copies(1))), Err(PoolRejection::NotFinalized));
@@ -112,7 +111,7 @@ fn existing_cluster_becomes_the_pool_default_and_keeps_its_chains() {
 
 #[test]
 fn rule_for_small_files_waits_for_its_version() {
-    let mut world = finalized();
+    let mut world = six_bricks_at(SMALL_FILE_RULE - 1);
     let put = PoolChange::PutClass {
         name: "data".into(),
         pool: "default".into(),
@@ -238,8 +237,7 @@ fn rejected_change_changes_nothing() {
 /// Each host has two bricks, and the pool `three` needs all three hosts.
 #[test]
 fn change_that_costs_a_machine_is_rejected() {
-    let mut world = finalized();
-    world.op(Op::RaiseVersion(Added(wire::version::KEPT_HOSTS))).unwrap();
+    let mut world = six_bricks();
     let ssd = |bricks: std::ops::Range<u32>, class: Option<&str>| PoolChange::SetDiskClass {
         bricks: bricks.map(BrickId).collect(),
         class: class.map(str::to_owned),
@@ -353,7 +351,7 @@ fn lone_pool_loses_its_chains_too() {
 
 #[test]
 fn disk_with_fragments_is_replaced_while_its_groups_can_be_decoded() {
-    let mut world = finalized();
+    let mut world = six_bricks();
     change(&mut world, create("archive", coded(4, 2, 2))).unwrap();
     kill(&mut world, &[0, 1]);
     assert_eq!([0, 1].map(|id| register_new_disk(&mut world, id)), [Ok(Outcome::Done), Ok(Outcome::Done)]);

@@ -450,6 +450,7 @@ proptest! {
     #[test]
     fn random_operations_match_the_model_on_disk(steps in steps(200), batch in 1usize..30) {
         let dir = tempfile::tempdir().unwrap();
+        namespace::store::identity::claim(dir.path(), crate::harness::CLUSTER).unwrap();
         let world = World::over(Arc::new(Db::open(dir.path()).unwrap()));
         history(world, steps, batch, |world| {
             let (now, seq, session) = (world.now, world.seq, world.session);

@@ -5,7 +5,7 @@ use wire::id::Ino;
 use wire::meta::SeenEntry::{Absent, Inode, Unknown};
 use wire::meta::*;
 use wire::status::{FsError, Status};
-use wire::version::{Added, CHECKED_OWNERSHIP, CHECKED_PERMISSIONS, Since};
+use wire::version::{Added, Since};
 
 use crate::harness::{ROOT, World, name};
 
@@ -24,12 +24,6 @@ fn caller(uid: u32, groups: Option<&[u32]>, source: SeenEntry, target: SeenEntry
 }
 
 impl World {
-    fn finalized() -> World {
-        let mut world = World::new();
-        world.op(namespace::command::Op::RaiseVersion(Added(4))).unwrap();
-        world
-    }
-
     fn dir_with(&mut self, parent: Ino, text: &str, mode: u16, uid: u32) -> Ino {
         let new = NewInode { mode, umask: 0, uid, gid: GROUP };
         self.attr_of(FsRequest::Mkdir { parent, name: name(text), new }).ino
@@ -54,7 +48,7 @@ impl World {
 
 #[test]
 fn swapped_entry_of_a_sticky_directory_is_protected() {
-    let mut world = World::finalized();
+    let mut world = World::new();
     let tmp = world.dir_with(ROOT, "tmp", 0o1777, 0);
     let (file, dir, own) =
         (world.file(tmp, "file"), world.mkdir(tmp, "dir"), world.dir_with(tmp, "own", 0o755, STRANGER));
@@ -79,7 +73,7 @@ fn swapped_entry_of_a_sticky_directory_is_protected() {
 
 #[test]
 fn swapped_directory_is_moved_only_if_writable() {
-    let mut world = World::finalized();
+    let mut world = World::new();
     let [from, to] = ["from", "to"].map(|text| world.dir_with(ROOT, text, 0o777, 0));
     let own = world.dir_with(to, "own", 0o755, STRANGER);
     // user::rwx, user:12:rwx, user:13:r-x, group::r-x, group:21:rwx, mask::rwx, other::r-x
@@ -132,7 +126,7 @@ fn swapped_directory_is_moved_only_if_writable() {
 
 #[test]
 fn permitted_races_succeed() {
-    let mut world = World::finalized();
+    let mut world = World::new();
     let dirs = [("open", 0o777, 0, STRANGER), ("tmp", 0o1777, 0, OWNER), ("own", 0o1777, STRANGER, STRANGER)];
     for (text, mode, dir_owner, uid) in dirs {
         let dir = world.dir_with(ROOT, text, mode, dir_owner);
@@ -154,7 +148,7 @@ fn permitted_races_succeed() {
 
 #[test]
 fn change_needs_the_checked_ownership() {
-    let mut world = World::finalized();
+    let mut world = World::new();
     let ino = world.file(ROOT, "file");
     let changes = AttrChanges { mode: Some(0o4755), ..AttrChanges::default() };
     let before = world.attr_of(FsRequest::SetAttr { ino, changes, checked: Since(None) });
@@ -191,21 +185,14 @@ fn change_needs_the_checked_ownership() {
 #[test]
 fn clearing_of_set_id_bits_undoes_no_chmod() {
     let mut world = World::new();
-    world.op(namespace::command::Op::RaiseVersion(Added(CHECKED_PERMISSIONS))).unwrap();
     let ino = world.file(ROOT, "file");
     let set_mode = |mode: u16, checked: Option<Ownership>| {
         let changes = AttrChanges { mode: Some(mode), ..AttrChanges::default() };
         FsRequest::SetAttr { ino, changes, checked: Since(checked) }
     };
-    let clear = |read: &Attr| {
-        set_mode(read.mode & 0o777, Ownership::with_permissions(read).for_version(CHECKED_PERMISSIONS))
-    };
+    let clear = |read: &Attr| set_mode(read.mode & 0o777, Some(Ownership::with_permissions(read)));
     let outdated = world.attr_of(set_mode(0o4777, None));
     let present = world.attr_of(set_mode(0o4700, None));
     assert_eq!(world.err(clear(&outdated)), FsError::OwnershipChanged(Added(())));
     assert_eq!(world.attr_of(clear(&present)).mode, 0o700);
-    // An older cluster gets only the part that it can read.
-    let condition = Ownership::with_permissions(&present);
-    assert_eq!(condition.for_version(CHECKED_OWNERSHIP), Some(Ownership::of(&present)));
-    assert_eq!(condition.for_version(CHECKED_OWNERSHIP - 1), None);
 }

@@ -380,7 +380,7 @@ pub const NUMBERS: &[Case] = &[
             world.remove(others[0].0.clone());
         },
         "its back links do not match its names",
-        "recounted the usage",
+        "corrected its back link",
         paths_are_as_before,
     ),
     (

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use namespace::command::Op;
 use namespace::fsck::scan::{verify, verify_in_pages};
 use namespace::store::records::{BackLink, Counters, Entry, Inode, TreeUsage, UserUsage, decode, encode};
 use namespace::store::{Read, keys};
@@ -11,7 +10,6 @@ use namespace::txn::load;
 use proptest::prelude::*;
 use wire::id::*;
 use wire::meta::*;
-use wire::version::{Added, SCALED_UPKEEP};
 
 use crate::harness::{ROOT, World, name};
 
@@ -145,11 +143,8 @@ proptest! {
     /// Invariant 3 of `fsck::replicated`: the repaired state is consistent, and every surviving inode keeps its
     /// attributes and has a name, unless it was unlinked.
     #[test]
-    fn repair_of_random_damage_loses_no_file(steps in raw(60), damages in raw(12), is_finalized in any::<bool>()) {
+    fn repair_of_random_damage_loses_no_file(steps in raw(60), damages in raw(12)) {
         let mut world = random_tree(&steps);
-        if is_finalized {
-            world.op(Op::RaiseVersion(Added(SCALED_UPKEEP))).unwrap();
-        }
         world.assert_consistent();
         for raw in &damages {
             damage(&world, *raw);

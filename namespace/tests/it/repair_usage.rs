@@ -11,17 +11,10 @@ use namespace::store::{Changes, Read, Write, identity, keys};
 use namespace::txn::load;
 use wire::id::{DirCookie, Ino};
 use wire::meta::*;
-use wire::version::{Added, SCALED_UPKEEP};
 
 use crate::harness::{CLUSTER, ROOT, World, name, new};
 use crate::heap;
-use crate::repair::{Tree, tree};
-
-fn finalized_tree() -> (World, Tree) {
-    let (mut world, tree) = tree();
-    world.op(Op::RaiseVersion(Added(SCALED_UPKEEP))).unwrap();
-    (world, tree)
-}
+use crate::repair::tree;
 
 fn corrupt_totals(world: &World, dir: Ino, change: impl FnOnce(&mut TreeUsage)) {
     let mut totals: TreeUsage = load(world.store(), &keys::tree_usage(dir)).unwrap().unwrap();
@@ -39,7 +32,7 @@ fn correction(world: &World) -> Inconsistency {
 /// Invariant 1 of `tree::replicated::usage_recount`. A repeated correction changes nothing.
 #[test]
 fn usage_is_corrected_after_later_changes() {
-    let (mut world, tree) = finalized_tree();
+    let (mut world, tree) = tree();
     let other = world.mkdir(ROOT, "other");
     corrupt_totals(&world, tree.sub, |totals| totals.usage = Usage::default());
     corrupt_totals(&world, other, |totals| totals.usage.dirs = 3);
@@ -57,7 +50,7 @@ fn usage_is_corrected_after_later_changes() {
 
 #[test]
 fn too_large_total_is_corrected_without_harm_to_its_ancestors() {
-    let (mut world, tree) = finalized_tree();
+    let (mut world, tree) = tree();
     corrupt_totals(&world, tree.sub, |totals| totals.usage.bytes = 1 << 50);
     let found = correction(&world);
     assert_eq!(world.repair_one(found), ["recounted the usage of directories and users: 1 records changed"]);
@@ -67,7 +60,7 @@ fn too_large_total_is_corrected_without_harm_to_its_ancestors() {
 /// The quota of a directory survives the loss of its back link.
 #[test]
 fn back_links_and_usage_records_are_restored() {
-    let (mut world, tree) = finalized_tree();
+    let (mut world, tree) = tree();
     let limits = Limits { bytes: Some(1 << 30), files: None };
     world.fs(FsRequest::SetQuota { of: QuotaOf::Dir(tree.dir), limits }).unwrap();
     let other = world.mkdir(ROOT, "other");
@@ -111,7 +104,6 @@ fn memory_of_a_repair(inodes: usize) -> u64 {
     identity::claim(dir.path(), CLUSTER).unwrap();
     let db = Arc::new(Db::open(dir.path()).unwrap());
     let mut world = World::over(db.clone());
-    world.op(Op::RaiseVersion(Added(SCALED_UPKEEP))).unwrap();
     let numbered = |number: usize| name(&format!("{number:05}"));
     let mkdir = |number| FsRequest::Mkdir { parent: ROOT, name: numbered(number), new: new(0o755) };
     let dirs = create(&mut world, (0..inodes / 10).map(mkdir));

@@ -23,7 +23,6 @@ impl World {
         let guard = Guard {
             state: self.store(),
             restrictions,
-            version: 4,
             is_open: &|_| Ok(false),
             has_write_lease: &|_| Ok(false),
         };
@@ -262,7 +261,6 @@ fn grants_follow_the_rights_on_the_file() {
     let holder = Guard {
         state: world.store(),
         restrictions: NO_ROOT,
-        version: 4,
         is_open: &|_| Ok(true),
         has_write_lease: &|_| Ok(true),
     };
@@ -279,7 +277,6 @@ fn only_an_open_file_stays_reachable_outside_the_directory() {
     let holder = Guard {
         state: world.store(),
         restrictions: Restrictions { read_only: false, no_root: false, dir: Some(top) },
-        version: 5,
         is_open: &|_| Ok(true),
         has_write_lease: &|_| Ok(false),
     };

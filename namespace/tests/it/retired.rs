@@ -92,7 +92,7 @@ fn flush_keeps_an_mtime_that_its_writer_did_not_know() {
     let set = world.attr_of(FsRequest::SetAttr { ino, changes, checked: None.into() });
     let before = world.attr_of(legacy_flush(ino, 10, set.ctime.before()));
     assert_eq!((before.size, before.allocated_bytes), (10, 4096));
-    assert_eq!((before.mtime, before.ctime), (explicit, set.ctime.next()));
+    assert_eq!((before.mtime, before.ctime), (explicit, set.ctime));
     let after = world.attr_of(legacy_flush(ino, 5, set.ctime));
     assert_eq!((after.size, after.mtime, after.ctime), (10, set.ctime.next(), before.ctime.next()));
     world.fs(open(ino)).unwrap();
@@ -230,6 +230,7 @@ fn stored_answers_of_protocol_1_are_returned_to_retries() {
         data: Default::default(),
         known_holes: Default::default(),
         written: Default::default(),
+        changes: Default::default(),
     };
     let stored_attr =
         &[7, 0, 0xa4, 3, 1, 10, 20, 0, 9, 0, 2, 5, 2, 5, 2, 5, 2, 5, 0, 0, 0, 0x80, 0x80, 0x80, 2, 0, 0][..];
@@ -254,7 +255,7 @@ fn stored_answers_of_protocol_1_are_returned_to_retries() {
 fn new_leader_term_drops_the_records_that_nothing_reads() {
     let mut world = World::new();
     let ino = world.written_file(ROOT, "f", 9);
-    let records = [b'p', b'q', b'w'].map(|tag| [&[tag][..], &ino.0.to_be_bytes()].concat());
+    let records = b"pqw".map(|tag| [&[tag][..], &ino.0.to_be_bytes()].concat());
     records.iter().for_each(|key| world.store().put_raw(key, Some(vec![1, 0])));
     world.reopen();
     world.assert_consistent();

@@ -182,10 +182,7 @@ fn every_rollback_raises_the_count() {
         assert_eq!(locks.unwrap_or_default().0 / adoption::LOST_LOCKS, highest / LOST_SESSIONS);
         highest / LOST_SESSIONS
     };
-    let mut backup = with_bricks(2);
-    for version in [4, wire::version::LOSS_DETECTION] {
-        backup.op(Op::RaiseVersion(wire::version::Added(version))).unwrap();
-    }
+    let backup = with_bricks(2);
     let restore = || {
         let mut restored = copy(&backup);
         adoption::skip_lost_numbers(&**restored.machine.store()).unwrap();

@@ -98,7 +98,7 @@ async fn backup_under_load_is_one_consistent_state() {
         let writing = tokio::spawn({
             let made = made.clone();
             async move {
-                for number in 0.. {
+                for number in 0..u64::MAX {
                     writer.fs_acknowledging(mkdir(&number.to_string())).await.unwrap();
                     made.store(number + 1, Ordering::SeqCst);
                 }
@@ -203,24 +203,30 @@ fn format_1_is_read() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backup_from_before_the_finalization_adopts_the_higher_version() {
-    // A server of protocol 3 creates the cluster, and is then replaced by this program.
+    // A server of the last release creates the cluster, and is then replaced by this program.
     let mut cluster = Cluster::new(0, |_| {}).await;
     cluster.stop().await;
     fs::remove_dir_all(&cluster.config.dir).unwrap();
     let credential = cluster.authority.issue(Role::Namespace, NodeId([251; 16])).unwrap();
-    let old =
-        Net::new(&credential, cluster.hub.clone(), NetConfig { protocol_version: 3, ..NetConfig::default() });
+    let old = Net::new(
+        &credential,
+        cluster.hub.clone(),
+        NetConfig { protocol_version: wire::version::OLDEST_VERSION, ..NetConfig::default() },
+    );
     cluster.running = Some(namespace::start(cluster.config.clone(), old.unwrap()).await.unwrap());
     cluster.restart().await;
     cluster.admin = cluster.net(Role::Admin, 250);
     let backup = back_up(&cluster, async || {}).await;
-    assert_eq!(file::verify(&backup, &mut |_| {}).unwrap().map.version(), 3);
+    assert_eq!(file::verify(&backup, &mut |_| {}).unwrap().map.version(), wire::version::OLDEST_VERSION);
     cluster.request(ClusterRequest::Upgrade(Added(UpgradeRequest::Finalize { force: false }))).await.unwrap();
     let brick = registration(0, 1, Endpoint::Memory(77));
     cluster.request(ClusterRequest::AddBricks(vec![brick.clone()])).await.unwrap();
     let newest = cluster.map().await;
     restore(&mut cluster, &backup).await;
-    assert_eq!((cluster.map().await.version(), newest.version()), (3, PROTOCOL_VERSION));
+    assert_eq!(
+        (cluster.map().await.version(), newest.version()),
+        (wire::version::OLDEST_VERSION, PROTOCOL_VERSION)
+    );
     let seen = Some(SeenMap { epoch: newest.epoch, fingerprint: MapFingerprint::of(&newest) });
     let register = ClusterRequest::Register { brick, incarnations: Vec::new(), seen, records: 0 };
     assert_eq!(cluster.request(register).await, Ok(ClusterReply::RolledBack { send_map: true }));

@@ -86,16 +86,35 @@ async fn stat_shows_writes_that_were_flushed_while_it_waited() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stat_shows_a_new_ctime_with_an_old_mtime() {
+async fn stat_shows_the_ctime_of_the_flush() {
     let cluster = Cluster::new(0, |_| {}).await;
     let [writer, other] = cluster.clients().await;
     let ino = writer.create("f", Access::Write).await;
     let before = writer.attr(FsRequest::GetAttr { ino }).await.unwrap();
-    let written = written(300, Timestamp { secs: 17, nanos: 0 });
+    // The earliest time that a mount's clock can give the write.
+    let written = written(300, before.ctime.next());
     let seen = other.stat_while(FsRequest::GetAttr { ino }, &writer, written).await.remove(0);
     let flushed =
         file_state(writer.fs(flush(Flush { written, ..empty_flush(ino, CREATORS_GRANT) })).await).attr;
     assert!(seen.ctime > before.ctime && seen.ctime == flushed.ctime, "{before:?}, {seen:?}, {flushed:?}");
+}
+
+/// A `chmod` follows two writes, and is committed before their flushes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn flushes_of_earlier_writes_keep_the_ctime() {
+    let cluster = Cluster::new(0, |_| {}).await;
+    let [writer] = cluster.clients().await;
+    let ino = writer.create("f", Access::Write).await;
+    let writes = [100, 200].map(|end| written(end, Timestamp::now()));
+    let changes = AttrChanges { mode: Some(0o600), ..AttrChanges::default() };
+    let mut last = writer.attr(FsRequest::SetAttr { ino, changes, checked: None.into() }).await.unwrap();
+    for written in writes {
+        let flushed =
+            file_state(writer.fs(flush(Flush { written, ..empty_flush(ino, CREATORS_GRANT) })).await).attr;
+        assert_eq!(flushed.ctime, last.ctime);
+        assert!(flushed.change_id() > last.change_id(), "{last:?}, {flushed:?}");
+        last = flushed;
+    }
 }
 
 /// A holder that always takes longer than the leader's interval between glimpses must not block `stat` forever.
@@ -160,34 +179,38 @@ async fn glimpses_do_not_delay_a_new_map() {
     assert!(matches!(poll(map.epoch).await, ClusterReply::LeaseRecalls { .. }));
 }
 
-/// A session that does not release a broken lock in time is evicted, so glimpses must not starve that recall.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn glimpses_alternate_with_lock_recalls() {
-    let cluster = Cluster::new(0, |config| config.recall_grace = Duration::from_secs(600)).await;
-    let [writer, other] = cluster.clients().await;
-    let ino = writer.create("f", Access::Write).await;
-    let locked = writer.fs(FsRequest::Lock(whole_file(ino))).await;
-    let Ok(FsReply::Locked { generation, .. }) = locked else { panic!("{locked:?}") };
-    let breaking = other.spawn(FsRequest::BreakLock { ino, generation });
-    let poll = async || match writer
-        .cluster(ClusterRequest::GetMap { after: MapEpoch(u64::MAX), wait_ms: 20_000 })
-        .await
-    {
-        Ok(ClusterReply::LockRecalls { .. }) => "locks",
-        Ok(ClusterReply::LeaseRecalls { .. }) => "files",
-        other => panic!("{other:?}"),
-    };
-    assert_eq!(poll().await, "locks");
-    let mut replies = BTreeSet::new();
-    for _ in 0..2 {
-        assert_eq!(
-            other.fs(FsRequest::GetAttr { ino }).await,
-            Err(Status::Busy),
-            "a glimpse is left to deliver"
-        );
-        replies.insert(poll().await);
+mod slow {
+    use super::*;
+
+    /// A session that does not release a broken lock in time is evicted, so glimpses must not starve that recall.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn glimpses_alternate_with_lock_recalls() {
+        let cluster = Cluster::new(0, |config| config.recall_grace = Duration::from_secs(600)).await;
+        let [writer, other] = cluster.clients().await;
+        let ino = writer.create("f", Access::Write).await;
+        let locked = writer.fs(FsRequest::Lock(whole_file(ino))).await;
+        let Ok(FsReply::Locked { generation, .. }) = locked else { panic!("{locked:?}") };
+        let breaking = other.spawn(FsRequest::BreakLock { ino, generation });
+        let poll = async || match writer
+            .cluster(ClusterRequest::GetMap { after: MapEpoch(u64::MAX), wait_ms: 20_000 })
+            .await
+        {
+            Ok(ClusterReply::LockRecalls { .. }) => "locks",
+            Ok(ClusterReply::LeaseRecalls { .. }) => "files",
+            other => panic!("{other:?}"),
+        };
+        assert_eq!(poll().await, "locks");
+        let mut replies = BTreeSet::new();
+        for _ in 0..2 {
+            assert_eq!(
+                other.fs(FsRequest::GetAttr { ino }).await,
+                Err(Status::Busy),
+                "a glimpse is left to deliver"
+            );
+            replies.insert(poll().await);
+        }
+        assert_eq!(replies, BTreeSet::from(["files", "locks"]));
+        writer.fs(FsRequest::DropLocks { ino, handle: LockHandle(5) }).await.unwrap();
+        assert_eq!(breaking.await.unwrap(), Ok(FsReply::Done));
     }
-    assert_eq!(replies, BTreeSet::from(["files", "locks"]));
-    writer.fs(FsRequest::DropLocks { ino, handle: LockHandle(5) }).await.unwrap();
-    assert_eq!(breaking.await.unwrap(), Ok(FsReply::Done));
 }

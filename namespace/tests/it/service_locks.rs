@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::time::timeout;
-use wire::id::{Ino, LockHandle, LockOwner, MapEpoch};
+use wire::id::{Ino, LockGeneration, LockHandle, LockOwner, MapEpoch};
 use wire::meta::*;
-use wire::status::Status;
+use wire::status::{FsError, Status};
 use wire::timing::RELEASED_WITHIN;
+use wire::version::Added;
 
 use crate::cluster::{Client, Cluster, LONG, until};
 
@@ -137,5 +138,67 @@ async fn broken_lock_is_recalled_and_enforced() {
     let again = holder.fs_as(77, FsRequest::BreakLock { ino, generation }).await;
     assert_eq!(again, Ok(FsReply::Done));
     assert_eq!(other.renew(None).await, Err(Status::SessionGone));
+    cluster.assert_consistent().await;
+}
+
+const DELEGATION_HANDLE: LockHandle = LockHandle(9);
+
+/// Creates a file, and takes the delegation of its locks.
+async fn delegated_file(holder: &Client, name: &str) -> Ino {
+    let ino = holder.file(name, 0).await;
+    let reply = holder.fs(FsRequest::Lock(LockRequest::for_delegation(ino, DELEGATION_HANDLE))).await;
+    assert!(matches!(reply, Ok(FsReply::Locked { .. })), "{reply:?}");
+    ino
+}
+
+/// Invariant 1 of `coherence::requests::lock_delegations`.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_request_about_locks_recalls_their_delegation() {
+    let cluster = Cluster::new(0, |_| {}).await;
+    let [holder, other] = cluster.clients().await;
+    let requests: [fn(Ino) -> FsRequest; 5] = [
+        |ino| FsRequest::Lock(whole_file(ino)),
+        |ino| FsRequest::TestLock(whole_file(ino)),
+        |ino| FsRequest::AwaitLock { lock: whole_file(ino), wait_ms: 20_000 },
+        |ino| FsRequest::ListLocks { ino },
+        |ino| FsRequest::BreakLock { ino, generation: LockGeneration(u64::MAX) },
+    ];
+    for (number, request) in requests.into_iter().enumerate() {
+        let ino = delegated_file(&holder, &number.to_string()).await;
+        let handle = DELEGATION_HANDLE;
+        let waiting = other.spawn(request(ino));
+        until("the delegation is recalled", async || {
+            holder.recalls(1000).await.locks.contains(&LockRecall { ino, handle }).then_some(())
+        })
+        .await;
+        let returned = ReturnedLocks { ino, handle, locks: Vec::new() };
+        assert_eq!(holder.fs(FsRequest::ReturnLocks(Added(returned))).await, Ok(FsReply::Done));
+        match waiting.await.unwrap() {
+            Ok(FsReply::Locked { .. } | FsReply::LockedBy(None)) => {}
+            Ok(FsReply::Locks { locks, .. }) => assert_eq!(locks, []),
+            // The leader waits only for a while, and the client then asks again.
+            Ok(FsReply::LockedBy(Some(lock))) => assert!(lock.is_delegation()),
+            reply => assert_eq!(reply, Err(FsError::NoAttribute.into()), "{:?}", request(ino)),
+        }
+    }
+    cluster.assert_consistent().await;
+}
+
+/// Invariant 2 of `coherence::requests::lock_delegations`.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_unresponsive_holder_of_a_delegation_is_listed_and_evicted() {
+    let cluster = Cluster::new(0, |config| config.session_ttl = Duration::from_secs(1)).await;
+    let [holder, other] = cluster.clients().await;
+    let ino = delegated_file(&holder, "f").await;
+    let Ok(FsReply::Locks { locks, .. }) = other.retried(FsRequest::ListLocks { ino }).await else {
+        panic!("no listing")
+    };
+    assert!(
+        matches!(locks[..], [(LockKind::DELEGATION, lock)] if lock.session == holder.session),
+        "{locks:?}"
+    );
+    assert!(!cluster.map().await.blocked.contains_key(&holder.session), "a listing has evicted the holder");
+    assert!(matches!(other.fs(FsRequest::Lock(whole_file(ino))).await, Ok(FsReply::Locked { .. })));
+    assert_eq!(holder.renew(None).await, Err(Status::SessionGone));
     cluster.assert_consistent().await;
 }

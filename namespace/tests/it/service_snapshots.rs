@@ -11,6 +11,7 @@ use wire::layer::{Layer, LayeredFile};
 use wire::meta::volume::*;
 use wire::meta::*;
 use wire::net::Restrictions;
+use wire::status::Status;
 use wire::version::Added;
 
 use crate::cluster::{Client, Cluster, call, until};
@@ -77,6 +78,80 @@ async fn pause_ends_if_a_holder_keeps_its_lease() {
     assert_eq!(volume_reply(caller.fs(take(volume, "s")).await), VolumeRejection::Timeout.into());
     let granted = file_state(caller.fs(acquire(closed, WriteMode::Exclusive, None)).await);
     assert!(!*granted.attr.layered);
+}
+
+/// The holder needs several times the limit, first for its drain and then for its release.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn snapshot_waits_for_a_slow_holder() {
+    const LIMIT: Duration = Duration::from_secs(2);
+    let cluster = Cluster::new(0, |config| config.pause_limit = LIMIT).await;
+    let [caller, writer] = cluster.clients().await;
+    let (volume, closed) = volume_with_file(&caller).await;
+    let open = writer.create_in(volume, "open").await;
+    writer.fs(FsRequest::ReportOverload(Added(()))).await.unwrap();
+    assert_eq!(caller.fs(take(volume, "s")).await, Err(Status::OVERLOADED));
+    assert_eq!(writer.recalls(0).await.leases, [], "the pause has begun before the drain");
+    let granted = caller.acquire(closed).await;
+    caller.fs(release(closed, granted.versions.data)).await.unwrap();
+
+    let drained = async {
+        loop {
+            writer.fs(FsRequest::ReportOverload(Added(()))).await.unwrap();
+            let LeaseRecalls { leases, drains, .. } = writer.recalls(1000).await;
+            let answers = drains.iter().map(|number| (*number, None)).collect();
+            writer.fs(FsRequest::Lease(LeaseRequest::Glimpsed(answers))).await.unwrap();
+            if !leases.is_empty() {
+                break;
+            }
+        }
+        tokio::time::sleep(2 * LIMIT).await;
+        writer.write_and_release(open, CREATORS_GRANT, 300).await;
+    };
+    let taking = until("the snapshot is taken", async || {
+        Some(caller.fs(take(volume, "s")).await).filter(|reply| *reply != Err(Status::OVERLOADED))
+    });
+    taken(volume, tokio::join!(taking, drained).0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hold_of_a_killed_command_lapses() {
+    let cluster = Cluster::new(0, |config| config.snapshot_search = Duration::ZERO).await;
+    let [client] = cluster.clients().await;
+    let (volume, _) = volume_with_file(&client).await;
+    let snapshot = taken(volume, client.fs(take(volume, "s")).await);
+    for tag in ["keep", "in-use:diff:1.0"] {
+        client.fs(manage(VolumeRequest::Hold(snapshot, name(tag)))).await.unwrap();
+    }
+    let left = until("a hold lapses", async || {
+        Some(snapshots(&client, volume).await.remove(0).holds).filter(|holds| holds.len() < 2)
+    });
+    assert_eq!(left.await, BTreeSet::from([name("keep")]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stalled_merges_make_way_for_others() {
+    const FILES: usize = namespace::config::MERGES_PER_WORKER + 2;
+    let cluster = Cluster::new(2, |config| config.layer_grace = SHORT_GRACE).await;
+    let [worker] = cluster.clients().await;
+    let (volume, _) = volume_with_file(&worker).await;
+    let mut files = Vec::new();
+    for number in 0..FILES {
+        files.push(worker.create_in(volume, &number.to_string()).await);
+        worker.write_and_release(files[number], CREATORS_GRANT, SIZE).await;
+    }
+    let snapshot = taken(volume, worker.fs(take(volume, "s")).await);
+    for file in files {
+        worker.write_and_release(file, worker.acquire(file).await.versions.data, SIZE).await;
+    }
+    worker.fs(manage(VolumeRequest::Delete(snapshot))).await.unwrap();
+    until("all merges are stalled", async || {
+        for job in worker.recalls(100).await.jobs.0 {
+            worker.report(job.id, JobOutcome::Stalled(Added("a cause".to_owned()))).await;
+        }
+        (*cluster.status().await.snapshots.stalled_merges == Some((FILES as u64, "a cause".to_owned())))
+            .then_some(())
+    })
+    .await;
 }
 
 /// The pause ends before the holder's time to live.
@@ -147,7 +222,10 @@ async fn deleted_snapshot_is_merged_by_a_worker() {
     let abandoned = first.next_job().await;
     let Task::Merge(task) = abandoned.task else { panic!("{abandoned:?}") };
     assert!(task.upper.is_same(&upper), "{task:?}");
-    assert_eq!(task, MergeTask { layout: granted.attr.layout, upper: task.upper, lower });
+    assert_eq!(
+        task,
+        MergeTask { layout: granted.attr.layout, upper: task.upper, lower, end: Some(2 * SIZE).into() }
+    );
     first.cluster(ClusterRequest::CloseSession).await.unwrap();
     let job = second.next_job().await;
     assert!(job.id != abandoned.id && job.map > abandoned.map);

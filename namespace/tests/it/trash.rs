@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use namespace::command::{Op, Outcome};
+use namespace::gates::TRASH_KEEPS_DIRECTORIES;
 use namespace::store::records::{Inode, Trashes};
 use namespace::store::{Read, keys};
 use namespace::tree::replicated::dirs::MAX_DIR_LINKS;
@@ -15,7 +16,7 @@ use wire::meta::trash::{Day, original_name};
 use wire::meta::*;
 use wire::net::Role;
 use wire::status::{FsError, Status};
-use wire::version::{Added, TRASH_KEEPS_ATTRIBUTES, TRASH_KEEPS_DIRECTORIES};
+use wire::version::Added;
 
 use crate::cluster::{Client, Cluster, until};
 use crate::harness::{ROOT, World, name, new, written};
@@ -102,10 +103,10 @@ fn file_that_loses_its_last_name_goes_to_the_trash() {
 }
 
 /// A removed directory is freed, and the trash gets one with its path and permissions. A young one leaves no trace, and
-/// neither does any before the upgrade is finalized.
+/// neither does any in the replay of an old log.
 #[test]
 fn removed_directory_is_kept() {
-    let mut world = World::new();
+    let mut world = World::at_version(TRASH_KEEPS_DIRECTORIES - 1);
     let top = world.mkdir(ROOT, "top");
     world.set_trash(top, TrashRule::Keep { for_s: 9, min_age_s: 60, frees_early: false.into() }).unwrap();
     world.mkdir(top, "early");
@@ -136,7 +137,6 @@ fn removed_directory_is_kept() {
 #[test]
 fn removed_directory_keeps_its_times_and_attributes() {
     let mut world = World::new();
-    world.op(Op::RaiseVersion(Added(TRASH_KEEPS_ATTRIBUTES))).unwrap();
     world.enable_trash(ROOT);
     let rmdir = |world: &mut World, parent, text: &str| {
         world.fs(FsRequest::Rmdir { parent, name: name(text), checked: Default::default() }).unwrap();
@@ -306,35 +306,6 @@ fn trash_preserves_directory_permissions() {
     world.assert_consistent();
 }
 
-/// Covers names of 255 bytes, a hundred files with the same name, and a depth of 300 directories.
-#[test]
-fn names_and_paths_of_any_length_are_kept() {
-    let mut world = World::new();
-    world.enable_trash(ROOT);
-    let long = "x".repeat(255);
-    let mut at = ROOT;
-    for _ in 0..300 {
-        at = world.mkdir(at, "deeper");
-    }
-    let files: Vec<Ino> = (0..100)
-        .flat_map(|_| {
-            [(at, "file"), (at, &*long), (ROOT, &*long)].map(|(parent, text)| {
-                let file = world.file(parent, text);
-                world.unlink(parent, text).unwrap();
-                file
-            })
-        })
-        .collect();
-    let paths = world.paths(&files);
-    let ancestors = "/deeper".repeat(300);
-    assert_eq!(paths[0], format!("/.trash/1970-01-01{ancestors}/file"));
-    assert_eq!(paths[297], format!("/.trash/1970-01-01{ancestors}/file.~100~"));
-    assert_eq!(paths[1], format!("/.trash/1970-01-01{ancestors}/{long}"));
-    assert_eq!(paths[298], format!("/.trash/1970-01-01.~100~{ancestors}/{long}"));
-    assert_eq!(paths[299], format!("/.trash/1970-01-01.~100~/{long}"));
-    world.assert_consistent();
-}
-
 /// Only the state machine creates or renames `.trash`. A user's existing directory of that name is left as it is.
 #[test]
 fn users_cannot_create_or_replace_the_trash() {
@@ -482,7 +453,6 @@ proptest! {
     #[test]
     fn trash_records_the_path_of_every_removed_file(steps in prop::collection::vec(step(), 1..80)) {
         let mut world = World::new();
-        world.op(Op::RaiseVersion(Added(TRASH_KEEPS_DIRECTORIES))).unwrap();
         let top = world.mkdir(ROOT, "top");
         world.enable_trash(top);
         let mut dirs = vec![top, world.mkdir(top, "d"), world.mkdir(top, "e")];
@@ -744,4 +714,37 @@ async fn full_cluster_discards_the_oldest_trash() {
         brick.may_truncate.send_replace(true);
     }
     cluster.assert_consistent().await;
+}
+
+mod slow {
+    use super::*;
+
+    /// Covers names of 255 bytes, a hundred files with the same name, and a depth of 300 directories.
+    #[test]
+    fn names_and_paths_of_any_length_are_kept() {
+        let mut world = World::new();
+        world.enable_trash(ROOT);
+        let long = "x".repeat(255);
+        let mut at = ROOT;
+        for _ in 0..300 {
+            at = world.mkdir(at, "deeper");
+        }
+        let files: Vec<Ino> = (0..100)
+            .flat_map(|_| {
+                [(at, "file"), (at, &*long), (ROOT, &*long)].map(|(parent, text)| {
+                    let file = world.file(parent, text);
+                    world.unlink(parent, text).unwrap();
+                    file
+                })
+            })
+            .collect();
+        let paths = world.paths(&files);
+        let ancestors = "/deeper".repeat(300);
+        assert_eq!(paths[0], format!("/.trash/1970-01-01{ancestors}/file"));
+        assert_eq!(paths[297], format!("/.trash/1970-01-01{ancestors}/file.~100~"));
+        assert_eq!(paths[1], format!("/.trash/1970-01-01{ancestors}/{long}"));
+        assert_eq!(paths[298], format!("/.trash/1970-01-01.~100~{ancestors}/{long}"));
+        assert_eq!(paths[299], format!("/.trash/1970-01-01.~100~/{long}"));
+        world.assert_consistent();
+    }
 }

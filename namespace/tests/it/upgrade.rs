@@ -253,7 +253,7 @@ fn snapshot_of_a_later_version_raises_the_format() {
     let [leader, follower] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let [mut world, behind] = [&leader, &follower].map(|dir| {
         identity::claim(dir.path(), CLUSTER).unwrap();
-        World::over(Arc::new(Db::open(dir.path()).unwrap()))
+        World::over_at(Arc::new(Db::open(dir.path()).unwrap()), OLD)
     });
     let snapshot = follower.path().join("snapshot");
     for (version, format) in [(OLD, OLD_FORMAT), (NEW, OLD_FORMAT + 1)] {
@@ -261,5 +261,21 @@ fn snapshot_of_a_later_version_raises_the_format() {
         world.machine.store().checkpoint(&snapshot).unwrap();
         behind.machine.store().replace(&snapshot).unwrap();
         assert_eq!([leader.path(), follower.path()].map(format_of), [format; 2]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_raises_an_older_cluster_before_it_serves() {
+    for stored in wire::version::FORMAT_BASE..=OLD {
+        let mut cluster = crate::cluster::Cluster::new(0, |_| {}).await;
+        cluster.stop().await;
+        let dir = cluster.config.dir.clone();
+        std::fs::remove_dir_all(&dir).unwrap();
+        identity::claim(&dir, CLUSTER).unwrap();
+        let mut world = World::over_at(Arc::new(Db::open(&dir).unwrap()), stored);
+        world.op(Op::AddBricks(vec![registration(0, 1, Endpoint::Memory(77))])).unwrap();
+        drop(world);
+        cluster.restart_stopped().await;
+        assert_eq!(cluster.map().await.version(), OLD);
     }
 }

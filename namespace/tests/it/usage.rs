@@ -2,11 +2,13 @@
 
 use namespace::store::{Read, keys};
 use wire::id::Ino;
+use wire::meta::volume::{NewSnapshot, ROLLBACK_PREFIX, VolumeRequest};
 use wire::meta::*;
 use wire::status::FsError;
 use wire::version::Added;
 
 use crate::harness::{ROOT, World, name, new};
+use crate::snapshots::{manage, manual, taken};
 
 const BLOCK: u64 = 4096;
 
@@ -246,7 +248,6 @@ fn reservation_counts_against_the_quota() {
 #[test]
 fn separate_quota_replaces_that_of_the_user() {
     let mut world = World::new();
-    world.op(namespace::command::Op::RaiseVersion(Added(6))).unwrap();
     let [home, first, second] = ["home", "first", "second"].map(|text| world.mkdir(ROOT, text));
     for (dir, number) in [(first, 1), (second, 2)] {
         world.limit(QuotaOf::Separate(Added(SeparateQuota { dir, number })), Some(2 * BLOCK), Some(4));
@@ -268,5 +269,33 @@ fn separate_quota_replaces_that_of_the_user() {
     assert_eq!(world.quota(QuotaOf::User(10)).usage, own);
     let Ok(FsReply::Quotas(listed)) = world.fs(FsRequest::ListQuotas) else { panic!("no list") };
     assert!(listed.iter().all(|quota| matches!(quota.of, QuotaOf::User(0 | 10))), "{listed:?}");
+    world.assert_consistent();
+}
+
+#[test]
+fn quota_lets_a_running_rollback_pass() {
+    let (mut world, volume) = World::with_volume();
+    world.written_file(volume, "file", 2 * BLOCK);
+    world.limit(QuotaOf::Dir(volume), Some(BLOCK), None);
+    let by_root = NewSnapshot { uid: 0, ..manual(volume, "start") };
+    let start = taken(volume, world.fs(manage(VolumeRequest::Take(by_root))));
+    let temporary = |id: u64, number: u32| format!("{ROLLBACK_PREFIX}{id}-{number}");
+    let tag = name("in-use:undo:1.0");
+    assert_eq!(world.make(volume, &temporary(start.id.0, 0)), Err(FsError::QuotaExceeded), "no command runs");
+    world.fs(manage(VolumeRequest::Hold(start, tag.clone()))).unwrap();
+    assert_eq!(world.make(volume, &temporary(start.id.0, 0)), Ok(()));
+    for other in ["new".to_owned(), temporary(start.id.0 + 1, 0)] {
+        assert_eq!(world.make(volume, &other), Err(FsError::QuotaExceeded), "{other}");
+    }
+    world.fs(manage(VolumeRequest::Release(start, tag))).unwrap();
+    assert_eq!(world.make(volume, &temporary(start.id.0, 1)), Err(FsError::QuotaExceeded));
+    world.fs(manage(VolumeRequest::Hold(start, name("in-use:diff:1.0")))).unwrap();
+    assert_eq!(world.make(volume, &temporary(start.id.0, 1)), Err(FsError::QuotaExceeded), "another command");
+
+    world.limit(QuotaOf::Dir(volume), None, Some(2));
+    let own = world.snapshot(volume, "own");
+    world.fs(manage(VolumeRequest::Hold(own, name("in-use:undo:2.0")))).unwrap();
+    let made = (0..4).take_while(|number| world.make(volume, &temporary(own.id.0, *number)).is_ok());
+    assert!((1..=2).contains(&made.count()), "a user's rollback gets twice the limit");
     world.assert_consistent();
 }

@@ -1,12 +1,14 @@
 //! Write leases in the state machine: grants, attribute flushes and releases.
 
 use namespace::command::Op;
+use namespace::gates::ORDERED_DATA;
 use wire::id::{DataVersion, Ino};
 use wire::layout::{FileLayout, TableVersion};
 use wire::meta::WriteMode::{Exclusive, Shared};
 use wire::meta::*;
 use wire::net::Endpoint;
 use wire::status::{FsError, Status};
+use wire::version::PROTOCOL_VERSION;
 
 use crate::delegations::create;
 use crate::harness::{
@@ -216,10 +218,7 @@ fn repeated_delegated_create_takes_no_other_lease() {
 #[test]
 fn lost_writer_changes_the_ctime() {
     for (is_finalized, clean) in [(true, false), (true, true), (false, false)] {
-        let mut world = World::new();
-        if is_finalized {
-            world.op(Op::RaiseVersion(wire::version::Added(wire::version::ORDERED_DATA))).unwrap();
-        }
+        let mut world = World::at_version(if is_finalized { PROTOCOL_VERSION } else { ORDERED_DATA - 1 });
         let (full, empty) = (world.written_file(ROOT, "full", 4096), world.file(ROOT, "empty"));
         let session = world.open_session(2);
         let granted_after = world.at();

@@ -4,7 +4,7 @@
 //! 2. A node's users cannot get its secrets: those go only to a port that needs root.
 //! 3. A machine that takes a running node's address cannot get them either: they go only to a node whose daemon does
 //!    not run.
-//! 4. An installer of release 0.2.0 gets no plan that it would misread, and no wipe of a disk that the kernel has named.
+//! 4. An installer that knows no stable names of disks gets no plan, because it could erase the wrong disk.
 
 use std::fs::File;
 use std::net::SocketAddr;
@@ -19,7 +19,6 @@ use super::{Shared, disks, settings};
 use crate::inventory::{self, Group, Node};
 use crate::presence;
 use crate::records;
-use crate::values::DiskName;
 
 const OLD_INSTALLER: &str = "the installer of this image knows no serial numbers or WWNs; \
                              assign an image from a new `brickyard image build`";
@@ -33,7 +32,6 @@ pub enum Answer {
 
 pub(super) fn answer(shared: &Shared, peer: SocketAddr, request: &Parts, body: &[u8]) -> Result<Answer> {
     let (method, path) = (&request.method, request.uri.path());
-    let is_old = !request.headers.contains_key(protocol::STABLE_NAMES);
     let (site, nodes) = (&shared.site, shared.nodes());
     let listed = nodes.iter().find(|node| peer.ip() == node.address && shared.subnet.serves(node));
     // The file is read again, so that a setting counts from the moment that its command has returned.
@@ -60,22 +58,17 @@ pub(super) fn answer(shared: &Shared, peer: SocketAddr, request: &Parts, body: &
         (&Method::GET, protocol::KERNEL) => part(&image()?, image::KERNEL)?,
         (&Method::GET, protocol::INITRD) => part(&image()?, image::INITRD)?,
         (&Method::GET, protocol::DISK) => part(&image()?, image::DISK)?,
+        (&Method::GET, protocol::PLAN) if !request.headers.contains_key(protocol::STABLE_NAMES) => {
+            Answer::Refusal(StatusCode::CONFLICT, OLD_INSTALLER)
+        }
         (&Method::GET, protocol::PLAN) => {
-            let plan = plan(shared, &node, &group, image()?)?;
-            match if is_old { for_old_installer(plan) } else { Some(plan) } {
-                Some(plan) => Answer::Text(serde_json::to_string(&plan)?),
-                None => Answer::Refusal(StatusCode::CONFLICT, OLD_INSTALLER),
-            }
+            Answer::Text(serde_json::to_string(&plan(shared, &node, &group, image()?)?)?)
         }
         (&Method::POST, protocol::SETTINGS) => {
             Answer::Text(serde_json::to_string(&settings::of(shared, &node, &group, &nodes)?)?)
         }
         (&Method::POST, protocol::REPORT) => {
-            let mut progress: Progress = serde_json::from_slice(body)?;
-            if is_old {
-                progress.report.message = without_old_advice(&progress.report.message);
-            }
-            record(shared, &node, &progress)?;
+            record(shared, &node, &serde_json::from_slice(body)?)?;
             Answer::Text(String::new())
         }
         _ => Answer::Refusal(StatusCode::NOT_FOUND, "there is no such request"),
@@ -114,19 +107,6 @@ fn plan(shared: &Shared, node: &Node, group: &Group, image: Image) -> Result<Pla
     })
 }
 
-/// Such an installer opens `/dev/NAME`, and erases whichever disk has that name at this boot.
-fn for_old_installer(plan: Plan) -> Option<Plan> {
-    let is_understood = !plan.disk.as_ref().is_some_and(DiskName::is_stable);
-    is_understood.then(|| Plan { wipe: plan.wipe && plan.disk.is_none(), ..plan })
-}
-
-/// Such an installer advises a wipe of a disk that it has not identified.
-fn without_old_advice(message: &str) -> String {
-    let found =
-        ["; to erase it: ", "; choose a disk with: "].iter().find_map(|advice| message.split_once(advice));
-    found.map_or_else(|| message.to_owned(), |(found, _)| format!("{found}; {OLD_INSTALLER}"))
-}
-
 fn record(shared: &Shared, node: &Node, Progress { report, described }: &Progress) -> Result<()> {
     // The disks are noted before the administrator can read of them.
     disks::note(&shared.site, node, report.stage, described)?;
@@ -135,36 +115,4 @@ fn record(shared: &Shared, node: &Node, Progress { report, described }: &Progres
         records::store(&shared.site.report(&node.name), report)?;
     }
     Ok(())
-}
-
-#[cfg(test)]
-#[allow(clippy::unwrap_used)]
-mod tests {
-    use super::*;
-
-    /// A plan as release 0.2.0 sends it.
-    fn old_plan(disk: Option<&str>) -> Plan {
-        let plan = serde_json::json!({
-            "cluster": "c", "node": "n1", "image": "system-1", "system": { "size": 1, "blake3": "0" },
-            "disk": disk, "wipe": true, "system_mib": 8, "swap_mib": 0,
-        });
-        serde_json::from_value(plan).unwrap()
-    }
-
-    #[test]
-    fn an_old_installer_gets_no_stable_name_and_no_wipe_by_a_kernel_name() {
-        let wipe = |disk| for_old_installer(old_plan(disk)).map(|plan| plan.wipe);
-        assert_eq!([None, Some("sdb"), Some("S649NX0T")].map(wipe), [Some(true), Some(false), None]);
-    }
-
-    #[test]
-    fn an_old_installers_report_is_read_without_its_advice() {
-        let text = r#"{"version":1,"stage":"stopped",
-            "message":"/dev/sdb holds foreign data; to erase it: brickyard node set n1 --wipe"}"#;
-        let message = without_old_advice(&serde_json::from_str::<Progress>(text).unwrap().report.message);
-        assert!(
-            message.starts_with("/dev/sdb holds foreign data; ") && !message.contains("--wipe"),
-            "{message}"
-        );
-    }
 }

@@ -27,7 +27,7 @@ pub struct Known {
 
 pub fn known(site: &Site, node: &Node) -> Result<Known> {
     let mut known: Known = records::load(&site.disks(&node.name))?.unwrap_or_default();
-    // A boot server of release 0.2.0 has kept no such file.
+    // A stored inventory can lack that file for an installed node.
     known.was_installed |=
         records::load::<Boot>(&site.boot(&node.name))?.is_some_and(|boot| boot.image.is_some());
     Ok(known)

@@ -10,15 +10,16 @@ pub(crate) mod protocol;
 pub(crate) mod settings;
 pub mod unknown;
 
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::path::PathBuf;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use files::watch::{Interest, Watch};
 use files::{Stop, WarnOnce};
 use ipnet::Ipv4Net;
+use parking_lot::RwLock;
 
 use crate::inventory::{Inventory, Node};
 use crate::{Site, Storage, network, subnets};
@@ -77,7 +78,8 @@ impl Subnet {
     }
 
     fn address_of(&self, node: &Node) -> Result<Ipv4Net> {
-        Ok(Ipv4Net::new(node.address, self.own.prefix_len())?)
+        let IpAddr::V4(address) = node.address else { anyhow::bail!("a network boot needs an IPv4 address") };
+        Ok(Ipv4Net::new(address, self.own.prefix_len())?)
     }
 }
 
@@ -92,7 +94,7 @@ struct Shared {
 
 impl Shared {
     fn nodes(&self) -> Arc<Vec<Node>> {
-        self.nodes.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.nodes.read().clone()
     }
 
     /// Reads the inventory, and logs each of its mistakes once.
@@ -108,7 +110,7 @@ impl Shared {
             .filter(|mistake| !logged.contains(mistake))
             .for_each(|mistake| tracing::warn!(mistake, "not served"));
         *logged = mistakes;
-        *self.nodes.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(nodes);
+        *self.nodes.write() = Arc::new(nodes);
         Ok(self.nodes())
     }
 }

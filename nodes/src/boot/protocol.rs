@@ -9,8 +9,7 @@
 //! | `POST /settings` | a list of [`Setting`], with new join tokens | no |
 //! | `POST /report` | takes a [`Progress`] | no |
 //!
-//! The installer is a part of an image, so it can be older than the server. New fields must be optional. An installer
-//! of release 0.2.0 does not send the header [`STABLE_NAMES`].
+//! The installer is a part of an image, so it can be older than the server. New fields must be optional.
 
 use std::net::SocketAddrV4;
 

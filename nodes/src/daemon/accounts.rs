@@ -1,6 +1,7 @@
 //! Gives a machine the cluster's accounts, with its own `useradd` and the like.
 //!
-//! 1. An account belongs to the cluster if its name, uid and home are the cluster's. No other is removed or changed, but for its subordinate ids.
+//! 1. An account belongs to the cluster if its name, uid and home are the cluster's. No other is removed or changed, but for its subordinate ids,
+//!    its further groups and its lock.
 //! 2. No tool reads or changes a home. `files_keep_their_group_when_their_owner_changes_it`
 //! 3. A user without subordinate ids gets those that follow from the uid, and one who has some keeps them.
 //!    `subordinate_ids_follow_from_the_uid_and_existing_ones_stay`
@@ -16,10 +17,14 @@ use crate::users::local::{self, Table};
 use crate::users::{self, Account};
 use crate::{Site, program};
 
+/// The expiry date of a locked account, in days since 1970. A lock by hand has day 0 or 1.
+const LOCKED: &str = "2";
+
 struct Local<'a> {
     sysroot: &'a Path,
     passwd: Table,
     group: Table,
+    shadow: Table,
     /// The subordinate uids and gids. `None` for a file that the host does not have.
     subordinate: [Option<Table>; 2],
 }
@@ -29,7 +34,13 @@ impl Local<'_> {
         let [passwd, group, subuid, subgid] = local::FILES.map(|file| sysroot.join(file));
         let optional = |path: &Path| path.exists().then(|| Table::read(path)).transpose();
         let subordinate = [optional(&subuid)?, optional(&subgid)?];
-        Ok(Local { sysroot, passwd: Table::read(&passwd)?, group: Table::read(&group)?, subordinate })
+        Ok(Local {
+            sysroot,
+            passwd: Table::read(&passwd)?,
+            group: Table::read(&group)?,
+            shadow: Table::read(&sysroot.join("etc/shadow"))?,
+            subordinate,
+        })
     }
 
     fn run_in(&mut self, root: &Path, tool: &str, args: &[&str]) -> Result<()> {
@@ -81,7 +92,39 @@ impl Local<'_> {
 
     fn apply(&mut self, account: &Account, home: &Path) -> Result<()> {
         self.apply_user(account, home)?;
-        if account.removed { Ok(()) } else { self.add_subordinate_ids(account) }
+        if account.removed {
+            return Ok(());
+        }
+        self.apply_lock(account)?;
+        self.apply_groups(account)?;
+        self.add_subordinate_ids(account)
+    }
+
+    /// An expired account admits no login, also none with a key. Any other date than [`LOCKED`] is the administrator's.
+    fn apply_lock(&mut self, account: &Account) -> Result<()> {
+        let expires = self.shadow.entry(&account.name).and_then(|fields| fields.get(5));
+        match (account.locked, expires.is_some_and(|day| day == LOCKED)) {
+            (true, false) => self.change("usermod", &["--expiredate", LOCKED, &account.name]),
+            (false, true) => self.change("usermod", &["--expiredate", "", &account.name]),
+            _ => Ok(()),
+        }
+    }
+
+    /// The user stays in the local groups that the cluster has never given it.
+    fn apply_groups(&mut self, account: &Account) -> Result<()> {
+        let present = self.group.groups_of(&account.name);
+        let mut wanted = present.clone();
+        for group in account.groups().keys().filter(|group| **group != account.group) {
+            wanted.remove(&**group);
+        }
+        for (group, gid) in &account.further_groups {
+            self.add_group(group, &gid.to_string())?;
+            wanted.insert(group.to_string());
+        }
+        if wanted == present {
+            return Ok(());
+        }
+        self.change("usermod", &["--groups", &Vec::from_iter(wanted).join(","), &account.name])
     }
 
     fn apply_user(&mut self, account: &Account, home: &Path) -> Result<()> {

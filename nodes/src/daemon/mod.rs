@@ -171,7 +171,7 @@ impl Daemon {
         });
         let (synced, error) = match outcome {
             // A save in place does not change the times of the directories.
-            Ok((times, note)) => (Some(times).filter(|_| !files::saved::is_awaited()), note),
+            Ok((times, note)) => ((!files::saved::is_awaited()).then_some(times), note),
             Err(error) => (None, Some(format!("{error:#}"))),
         };
         if let Some(error) = error.as_ref().filter(|error| Some(*error) != self.boot.sync_error.as_ref()) {

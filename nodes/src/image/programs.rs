@@ -17,7 +17,7 @@ use crate::values::ImageName;
 /// The program in an image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Program {
-    /// Such as `0.3.0`.
+    /// Such as `0.4.0`.
     pub release: String,
     /// Its protocol version.
     pub protocol: u16,

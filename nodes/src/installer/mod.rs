@@ -16,7 +16,7 @@ mod binding;
 mod choice;
 mod client;
 mod disk;
-mod identity;
+pub(crate) mod identity;
 mod loader;
 mod machine;
 mod scan;

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::path::Path;
 use std::str::FromStr;
 
@@ -21,7 +21,7 @@ use crate::values::{Label, Mac};
 const COLUMNS: [&str; 10] =
     ["name", "mac", "address", "group", "role", "image", "disk", "domain", "bmc", "wipe"];
 const REQUIRED: usize = 5;
-/// Release 0.2.0 has ignored the further cells of a file without titles, so they may hold anything.
+/// The columns of a file without titles. Its further cells are ignored, so they may hold anything.
 const UNTITLED: usize = 6;
 /// The largest file, in bytes.
 const FILE_MAX: u64 = 4 << 20;
@@ -31,14 +31,7 @@ type Row = (usize, Vec<String>);
 
 /// Decodes UTF-8, or UTF-16 with a byte order mark. Other bytes can only be in columns that are not used.
 fn decode(bytes: &[u8]) -> String {
-    let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
-        String::from_utf16_lossy(&rest.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
-    };
-    let text = match bytes {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] | rest => String::from_utf8_lossy(rest).into_owned(),
-    };
+    let (text, ..) = encoding_rs::UTF_8.decode(bytes);
     text.replace("\r\n", "\n").replace('\r', "\n")
 }
 
@@ -97,7 +90,7 @@ fn title_row(rows: &[Row]) -> Option<usize> {
     // A sheet with numbered rows has `#` as its first title.
     let is_text = |row: &Row| !is_comment(row) || row.1[0] == "#";
     // In a file without titles, a node can be called `node` and have the role `disk`.
-    let is_untitled = |(_, cells): &Row| matches!(&cells[..], [_, mac, address, ..] if mac.parse::<Mac>().is_ok() && address.parse::<Ipv4Addr>().is_ok());
+    let is_untitled = |(_, cells): &Row| matches!(&cells[..], [_, mac, address, ..] if mac.parse::<Mac>().is_ok() && address.parse::<IpAddr>().is_ok());
     let first = |is_it: &dyn Fn(&Row) -> bool| rows.iter().position(is_it);
     first(&|row| is_text(row) && has(row, &["name", "mac"]))
         .or_else(|| first(&|row| has(row, &COLUMNS[..REQUIRED])))
@@ -197,8 +190,8 @@ fn is_size(text: &str) -> bool {
     unit.len() < text.len() && ["g", "gb", "gib", "t", "tb", "tib"].contains(&word.as_str())
 }
 
-fn address(text: &str) -> Result<Ipv4Addr> {
-    text.parse().map_err(|_| anyhow!("{text:?} is not an IPv4 address"))
+fn address(text: &str) -> Result<IpAddr> {
+    text.parse().map_err(|_| anyhow!("{text:?} is not an IP address"))
 }
 
 /// The node of a row. One that exists keeps the settings for which the file has no value.

@@ -2,37 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, ensure};
 use serde::{Deserialize, Serialize};
 
+use crate::records::Format;
 use crate::values::{ImageName, KernelOptions, Label};
 use crate::{Site, image, records};
-
-/// The key `version` of a group's file. It is the lowest that can hold the settings.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "u32", into = "u32")]
-enum Format {
-    First = 1,
-    WithDiskClass = 2,
-}
-
-impl TryFrom<u32> for Format {
-    type Error = anyhow::Error;
-
-    fn try_from(found: u32) -> Result<Format> {
-        match found {
-            1 => Ok(Format::First),
-            2 => Ok(Format::WithDiskClass),
-            _ => bail!("it has format {found}, and this release knows formats 1 and 2"),
-        }
-    }
-}
-
-impl From<Format> for u32 {
-    fn from(format: Format) -> u32 {
-        format as u32
-    }
-}
 
 /// The settings of a group. A group without a file has the defaults.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,7 +61,7 @@ impl Group {
         let mut group = Group::load(site, name)?;
         let before = group.image.clone();
         edit(&mut group);
-        group.version = if group.disk_class.is_some() { Format::WithDiskClass } else { Format::First };
+        group.version = Format::lowest(group.disk_class.is_some());
         if let Some(name) = &mut group.image {
             let image = image::find(site, name)?;
             let mib = image.description.disk.size.div_ceil(1 << 20);

@@ -10,6 +10,7 @@ mod node;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
+use std::net::IpAddr;
 
 use anyhow::{Context, Result, bail, ensure};
 use files::{host_list, pattern};
@@ -50,6 +51,13 @@ impl Inventory {
             }
         }
         Ok(inventory)
+    }
+
+    /// Whether the file of a node could be added without a clash of names or addresses.
+    #[must_use]
+    pub fn has_room_for(&self, name: &str, file: &str) -> bool {
+        let mut with_it = Inventory { nodes: self.nodes.clone(), mistakes: Vec::new() };
+        self.find(name).is_none() && Node::parse(name, file).and_then(|node| with_it.put(node)).is_ok()
     }
 
     /// The node of a name.
@@ -208,7 +216,9 @@ impl<'a> Change<'a> {
             .iter()
             .filter(|node| before.find(&node.name).is_none_or(|old| old.address != node.address))
         {
-            if let Some(vm) = machines.user_of(node.address) {
+            if let IpAddr::V4(address) = node.address
+                && let Some(vm) = machines.user_of(address)
+            {
                 bail!("the VM {vm} has the address {} already", node.address);
             }
         }
@@ -302,7 +312,7 @@ pub(crate) mod tests {
     pub(crate) fn node(number: u8) -> Node {
         let (name, mac) =
             (format!("n{number}").parse().unwrap(), format!("2:0:0:0:0:{number:x}").parse().unwrap());
-        Node::new(name, mac, [10, 0, 0, number].into(), "batch".parse().unwrap(), Role::Compute)
+        Node::new(name, mac, [10, 0, 0, number], "batch".parse().unwrap(), Role::Compute)
     }
 
     pub(crate) fn add(site: &Site, nodes: impl IntoIterator<Item = Node>) {

@@ -1,14 +1,14 @@
 //! One node, and its file.
 
 use std::fmt;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::str::FromStr;
 
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
 
 use crate::Site;
-use crate::records::{self, Version};
+use crate::records::{self, Format};
 use crate::values::{Bmc, DiskName, ImageName, Label, Mac};
 
 /// What a node does.
@@ -52,7 +52,7 @@ pub struct Node {
     /// The card that it boots from.
     pub mac: Mac,
     /// The address of that card.
-    pub address: Ipv4Addr,
+    pub address: IpAddr,
     /// Its group.
     pub group: Label,
     /// Its role.
@@ -74,9 +74,9 @@ pub struct Node {
 #[serde(deny_unknown_fields)]
 struct Stored {
     #[serde(default)]
-    version: Version,
+    version: Format,
     mac: Mac,
-    address: Ipv4Addr,
+    address: IpAddr,
     group: Label,
     role: Role,
     image: Option<ImageName>,
@@ -90,11 +90,11 @@ struct Stored {
 impl Node {
     /// A node without optional settings.
     #[must_use]
-    pub fn new(name: Label, mac: Mac, address: Ipv4Addr, group: Label, role: Role) -> Node {
+    pub fn new(name: Label, mac: Mac, address: impl Into<IpAddr>, group: Label, role: Role) -> Node {
         Node {
             name,
             mac,
-            address,
+            address: address.into(),
             group,
             role,
             image: None,
@@ -106,16 +106,37 @@ impl Node {
     }
 
     pub(crate) fn load(site: &Site, name: &str) -> Result<Option<Node>> {
-        let Some(stored) = records::load_saved(&site.node(name))? else { return Ok(None) };
+        records::load_saved(&site.node(name))?.map(|stored| Node::from_stored(name, stored)).transpose()
+    }
+
+    pub(super) fn parse(name: &str, file: &str) -> Result<Node> {
+        Node::from_stored(name, toml::from_str(file)?)
+    }
+
+    fn from_stored(name: &str, stored: Stored) -> Result<Node> {
         let Stored { version: _, mac, address, group, role, image, disk, domain, bmc, wipe } = stored;
         let label: Label = name.parse()?;
         ensure!(*label == *name, "the name of its file must be in lower case");
-        Ok(Some(Node { name: label, mac, address, group, role, image, disk, domain, bmc, wipe }))
+        Ok(Node { name: label, mac, address, group, role, image, disk, domain, bmc, wipe })
     }
 
     pub(super) fn store(&self, site: &Site) -> Result<()> {
         let Node { name, mac, address, group, role, image, disk, domain, bmc, wipe } = self.clone();
-        let stored = Stored { version: Version, mac, address, group, role, image, disk, domain, bmc, wipe };
+        if address.is_ipv6() {
+            files::version::require(site.root(), files::version::HOSTS_6, "a node with an IPv6 address")?;
+        }
+        let stored = Stored {
+            version: Format::lowest(address.is_ipv6()),
+            mac,
+            address,
+            group,
+            role,
+            image,
+            disk,
+            domain,
+            bmc,
+            wipe,
+        };
         records::store_saved(&site.node(&name), &stored)
     }
 }

@@ -56,7 +56,7 @@ impl Remote<'_> {
         outputs(self.script(nodes, RUN_STEP, &serde_json::to_string(step)?)?)
     }
 
-    /// The nodes whose installed program is another than this one. Release 0.2.0 fails to name its own.
+    /// The nodes whose installed program is another than this one.
     pub fn lacking_program<'n>(&self, nodes: &[&'n str]) -> Result<Vec<&'n str>> {
         let (digest, outcomes) =
             (local::digest()?, self.script(nodes, RUN_STEP, &serde_json::to_string(&Step::Digest)?)?);

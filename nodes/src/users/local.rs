@@ -49,6 +49,13 @@ impl Table {
         self.0.iter().find(|fields| fields[0] == name)?.get(2..)
     }
 
+    /// The groups that list a user as a member, if this is `etc/group`.
+    pub fn groups_of(&self, user: &str) -> BTreeSet<String> {
+        let has_user =
+            |fields: &&Vec<String>| fields.get(3).is_some_and(|all| all.split(',').any(|one| one == user));
+        self.0.iter().filter(has_user).map(|fields| fields[0].clone()).collect()
+    }
+
     fn ids(&self) -> impl Iterator<Item = (String, u32)> {
         self.0.iter().filter_map(|fields| Some((fields[0].clone(), fields.get(2)?.parse().ok()?)))
     }
@@ -78,6 +85,9 @@ impl LocalIds {
         for account in accounts {
             users.remove(&(account.name.to_string(), account.uid));
             groups.remove(&(account.group.to_string(), account.gid));
+            for (group, gid) in &account.further_groups {
+                groups.remove(&(group.to_string(), *gid));
+            }
         }
         Ok(LocalIds { users, groups, ranges })
     }
@@ -106,7 +116,8 @@ impl LocalIds {
             if let Some((other, _)) = self.groups.iter().find(|(name, id)| *id == gid && *name != group) {
                 return Some(Cause::GidTaken { gid, other: other.clone() });
             }
-            let local = other_id(&self.groups, &group, gid).filter(|_| *group == *account.group)?;
+            let local =
+                other_id(&self.groups, &group, gid).filter(|_| account.lists().any(|own| **own == *group))?;
             Some(Cause::OtherGid { group, gid, local })
         };
         let mut groups = account.groups().into_iter().map(|(group, gid)| (group.to_string(), gid));

@@ -20,7 +20,7 @@ pub use home::read_keys;
 use local::Hosts;
 
 use crate::Site;
-use crate::records::{self, Version};
+use crate::records::{self, Format};
 use crate::values::{AccountName, FullName, Shell};
 
 /// New numbers begin here, above those that a machine's installer gives to its first local users.
@@ -35,7 +35,7 @@ const USERS: (&str, u32) = ("users", 100);
 #[serde(deny_unknown_fields)]
 pub struct Account {
     #[serde(default)]
-    version: Version,
+    version: Format,
     /// The login name.
     pub name: AccountName,
     /// The same on all nodes.
@@ -54,6 +54,12 @@ pub struct Account {
     /// The account was removed.
     #[serde(default)]
     pub removed: bool,
+    /// The user cannot log in.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub locked: bool,
+    /// The user's further groups and access lists, with their numbers.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub further_groups: BTreeMap<AccountName, u32>,
     /// The groups that the user was in before, with their numbers. Files may still belong to them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     former_groups: BTreeMap<AccountName, u32>,
@@ -74,13 +80,23 @@ impl Account {
     }
 
     /// All groups of the cluster that the user has ever been in.
-    fn groups(&self) -> BTreeMap<AccountName, u32> {
+    pub(crate) fn groups(&self) -> BTreeMap<AccountName, u32> {
         let own = (!self.external).then(|| (self.group.clone(), self.gid));
-        self.former_groups.clone().into_iter().chain(own).collect()
+        self.former_groups.clone().into_iter().chain(self.further_groups.clone()).chain(own).collect()
+    }
+
+    /// The access lists that the user is in.
+    fn lists(&self) -> impl Iterator<Item = &AccountName> {
+        self.further_groups.keys().chain([&self.group])
     }
 
     fn store(&self, site: &Site) -> Result<()> {
-        records::store_saved(&site.users().join(format!("{}.toml", self.name)), self)
+        let needs_second = self.locked || !self.further_groups.is_empty();
+        if needs_second {
+            files::version::require(site.root(), files::version::HOSTS_6, "a further group or a lock")?;
+        }
+        let account = Account { version: Format::lowest(needs_second), ..self.clone() };
+        records::store_saved(&site.users().join(format!("{}.toml", self.name)), &account)
     }
 
     /// Waits until this host has a user of the account's name and uid. Returns false after `limit`.
@@ -114,6 +130,8 @@ pub struct Request {
     pub uid: Option<u32>,
     /// The primary group.
     pub group: Option<AccountName>,
+    /// The further groups, in place of the present ones.
+    pub further_groups: Option<Vec<AccountName>>,
     /// The person's name.
     pub full_name: Option<FullName>,
     /// The login shell.
@@ -179,11 +197,24 @@ fn choose_uid(
     }
 }
 
-fn choose_gid(group: &AccountName, all: &[Account], owners: &Owners, hosts: &Hosts) -> Result<u32> {
-    let used: BTreeMap<_, _> = all.iter().flat_map(Account::groups).collect();
-    if let Some(gid) = used.get(group) {
-        return Ok(*gid);
-    }
+/// `used` has the cluster's groups, and gets this one.
+fn choose_gid(
+    group: &AccountName,
+    used: &mut BTreeMap<AccountName, u32>,
+    owners: &Owners,
+    hosts: &Hosts,
+) -> Result<u32> {
+    let gid = used.get(group).copied().map_or_else(|| new_gid(group, used, owners, hosts), Ok)?;
+    used.insert(group.clone(), gid);
+    Ok(gid)
+}
+
+fn new_gid(
+    group: &AccountName,
+    used: &BTreeMap<AccountName, u32>,
+    owners: &Owners,
+    hosts: &Hosts,
+) -> Result<u32> {
     match Group::from_name(group)?.map(|known| known.gid.as_raw()) {
         _ if **group == *USERS.0 => Ok(USERS.1),
         Some(gid) if used.values().any(|used| *used == gid) => {
@@ -191,7 +222,7 @@ fn choose_gid(group: &AccountName, all: &[Account], owners: &Owners, hosts: &Hos
         }
         Some(gid) if gid >= NUMBERS.start => Ok(gid),
         Some(_) => bail!("{group} is a system group, whose number can differ from node to node"),
-        None => next_number(used.into_values(), |gid| {
+        None => next_number(used.values().copied(), |gid| {
             Ok(owners.gids.contains(&gid)
                 || hosts.has_gid(gid)
                 || Group::from_gid(Gid::from_raw(gid))?.is_some())
@@ -210,24 +241,33 @@ fn describe(
     let known = User::from_name(&name).with_context(|| format!("cannot look up {name}"))?;
     let group =
         request.group.clone().or(old.map(|old| old.group.clone())).map_or_else(|| USERS.0.parse(), Ok)?;
+    let mut used: BTreeMap<_, _> = all.iter().flat_map(Account::groups).collect();
     let gid = match (directory, &known) {
-        (None, _) => choose_gid(&group, all, owners, hosts)?,
+        (None, _) => choose_gid(&group, &mut used, owners, hosts)?,
         (Some(source), None) => {
             bail!("this host gets its users from {source}, which has no {name}: add the user there first")
         }
         (Some(source), Some(user)) => {
             ensure!(
-                request.full_name.is_none() && request.shell.is_none(),
-                "{source} has the full name and the shell"
+                request.full_name.is_none() && request.shell.is_none() && request.further_groups.is_none(),
+                "{source} has the full name and the shell, and the further groups"
             );
             user.gid.as_raw()
         }
     };
+    let present = old.filter(|old| !old.removed).map(|old| old.further_groups.keys().cloned().collect());
+    let mut further_groups = BTreeMap::new();
+    for further in request.further_groups.clone().or(present).unwrap_or_default() {
+        further_groups.insert(further.clone(), choose_gid(&further, &mut used, owners, hosts)?);
+    }
+    further_groups.remove(&group);
     let mut former_groups = old.map(Account::groups).unwrap_or_default();
     // The directory's gid replaces the cluster's, which has to stay reserved.
-    former_groups.retain(|former, _| directory.is_some() || *former != group);
+    former_groups.retain(|former, _| {
+        (directory.is_some() || *former != group) && !further_groups.contains_key(former)
+    });
     Ok(Account {
-        version: Version,
+        version: Format::First,
         uid: choose_uid(request, all, owners, hosts, known.as_ref())?,
         name,
         group,
@@ -240,6 +280,8 @@ fn describe(
             .map_or_else(|| "/bin/bash".parse(), Ok)?,
         external: directory.is_some(),
         removed: false,
+        locked: old.is_some_and(|old| old.locked && !old.removed),
+        further_groups,
         former_groups,
     })
 }
@@ -256,32 +298,52 @@ pub fn add(site: &Site, request: &Request) -> Result<Account> {
     let hosts = Hosts::reported(site)?;
     let account = describe(request, &all, &owners, &hosts, directory::service(Path::new("/"))?)?;
     // A clash that has arisen since does not keep the administrator from changing a user's keys or quota.
-    if !all.iter().any(|old| old.name == account.name && old.gid == account.gid && !old.removed) {
+    if !all.iter().any(|old| {
+        old.name == account.name && old.groups() == account.groups() && old.gid == account.gid && !old.removed
+    }) {
         hosts.admit(std::slice::from_ref(&account))?;
     }
     home::check_owner(&account.home(site), &account)?;
-    if let Some(old) = all.iter().find(|old| old.name == account.name && old.group != account.group) {
-        membership::set_access(site.root(), &old.name, &old.group, false)?;
+    let before = all.iter().filter(|old| old.name == account.name).flat_map(Account::lists);
+    for left in before.filter(|list| account.lists().all(|now| now != *list)) {
+        membership::set_access(site.root(), &account.name, left, false)?;
     }
     // The uid is recorded before anything belongs to it.
     account.store(site)?;
     home::make(&account.home(site), &account)?;
     home::add_keys(&account.home(site), &account, &request.keys)?;
-    membership::set_access(site.root(), &account.name, &account.group, true)?;
+    account.lists().try_for_each(|list| membership::set_access(site.root(), &account.name, list, true))?;
     Ok(account)
 }
 
-/// Removes an account from all nodes and from its access list. Its home stays.
+/// The account of a user who has not been removed.
+///
+/// # Errors
+/// There is no such account.
+pub fn get(site: &Site, name: &AccountName) -> Result<Account> {
+    let found = Account::load(site, name)?.filter(|account| !account.removed);
+    found.with_context(|| format!("there is no user {name}; `brickyard user list` shows the users"))
+}
+
+/// Locks an account on all nodes, or unlocks it.
+///
+/// # Errors
+/// There is no such account, a directory service has it, or its file cannot be written.
+pub fn set_locked(site: &Site, name: &AccountName, locked: bool) -> Result<Account> {
+    let _lock = site.lock_for_change()?;
+    let account = Account { locked, ..get(site, name)? };
+    ensure!(!account.external, "a directory service has the account of {name}: lock or unlock it there");
+    account.store(site).map(|()| account)
+}
+
+/// Removes an account from all nodes and from its access lists. Its home stays.
 ///
 /// # Errors
 /// There is no such account, or a file cannot be written.
 pub fn remove(site: &Site, name: &AccountName) -> Result<Account> {
     let _lock = site.lock_for_change()?;
-    let found = Account::load(site, name)?.filter(|account| !account.removed);
-    let mut account =
-        found.with_context(|| format!("there is no user {name}; `brickyard user list` shows the users"))?;
-    membership::set_access(site.root(), name, &account.group, false)?;
-    account.removed = true;
+    let account = Account { removed: true, ..get(site, name)? };
+    account.lists().try_for_each(|list| membership::set_access(site.root(), name, list, false))?;
     account.store(site).map(|()| account)
 }
 
@@ -309,6 +371,7 @@ pub(crate) mod tests {
             name: name.parse().unwrap(),
             uid: None,
             group: None,
+            further_groups: None,
             full_name: None,
             shell: None,
             keys: Vec::new(),

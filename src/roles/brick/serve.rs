@@ -15,8 +15,8 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
@@ -28,6 +28,7 @@ use cli::process::lifecycle::{self, StopSignals};
 use cli::process::notify;
 use cli::term::errors;
 use futures_util::future::join_all;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use wire::brick::RemoteReader;
@@ -36,7 +37,7 @@ use wire::meta::{BrickReport, ClusterRequest};
 use wire::net::{Credential, Endpoint, Net};
 use wire::status::Status;
 
-use super::worker;
+use super::{devices, worker};
 use crate::roles::exporter::{self, Exporter};
 use crate::roles::renewal;
 
@@ -140,6 +141,7 @@ pub async fn serve(prepared: Prepared, exporter: Exporter, mut stop: StopSignals
         outcome = ready => outcome,
         never = waiting => never,
         never = set.report_unusable(&admin) => match never {},
+        never = devices::report(&admin, &set.running, || set.bricks()) => match never {},
         () = exporter.serve("brick", || exporter::bricks(&set.running, &net)) => Ok(ExitCode::SUCCESS),
         () = stop.received() => Ok(ExitCode::SUCCESS),
         why = set.all_retired(&admin) => {
@@ -241,7 +243,7 @@ impl BrickSet {
     }
 
     fn states(&self) -> MutexGuard<'_, BTreeMap<PathBuf, DirState>> {
-        self.states.lock().unwrap_or_else(PoisonError::into_inner)
+        self.states.lock()
     }
 
     fn state(&self, dir: &Path) -> Option<DirState> {
@@ -375,13 +377,19 @@ impl BrickSet {
                 others.map(|(brick, _, _)| (*brick, Retirement::OtherDisk)).collect();
             // A brick misses its removal if its disk has failed, or if the namespace was being restored from a backup.
             let pause = if are_admitted(&self.running) { REMOVED_PAUSE_KNOWN } else { REMOVED_PAUSE };
-            if refused.iter().any(|(_, why, _)| *why == Status::Forbidden) || asked.elapsed() >= pause {
+            if refused.iter().any(|(_, why, _)| matches!(why, Status::Forbidden | Status::Revoked))
+                || asked.elapsed() >= pause
+            {
                 asked = Instant::now();
                 match admin.status().await {
                     Ok(now) => {
                         let removed =
                             self.bricks().into_iter().filter(|(brick, _)| status::is_removed(&now, *brick));
                         found.extend(removed.map(|(brick, _)| (brick, Retirement::Removed)));
+                    }
+                    Err(error) if error.downcast_ref() == Some(&Status::Revoked) => {
+                        found
+                            .extend(self.bricks().into_iter().map(|(brick, _)| (brick, Retirement::Revoked)));
                     }
                     Err(error) => {
                         tracing::debug!(
@@ -398,6 +406,9 @@ impl BrickSet {
                 let text = why.text(brick, &dir);
                 self.set(&dir, DirState::Retired(text.clone()));
                 self.running.close(brick).await;
+                if let Err(error) = cli::setup::backups::delete(&dir) {
+                    tracing::warn!("{}; they have the cluster's private key", errors::one_line(&error));
+                }
                 if self.retired().is_none() {
                     tracing::warn!("{text}; this server's other bricks continue");
                 }
@@ -423,6 +434,8 @@ enum Retirement {
     Removed,
     /// Another disk has replaced it, or it belongs to another brick.
     OtherDisk,
+    /// The credential was revoked. That happens when the last brick that uses it is removed or replaced.
+    Revoked,
 }
 
 impl Retirement {
@@ -434,6 +447,11 @@ impl Retirement {
             Retirement::Removed => format!(
                 "removed from the cluster: brick {brick}. The other bricks have its data: to use {dir} again, empty \
                  it and rejoin with --join and --token"
+            ),
+            Retirement::Revoked => format!(
+                "removed from the cluster: brick {brick}, or another disk has replaced it, or its credential was revoked. \
+                 If `brickyard brick list` still shows it in this place, delete {dir}/node/server.cred. Otherwise empty \
+                 {dir} (`brickyard salvage` can extract its files first). Then rejoin with --join and --token"
             ),
             Retirement::OtherDisk => format!(
                 "{dir} is not brick {brick} any more: another disk has replaced it, or it belongs to another brick. \

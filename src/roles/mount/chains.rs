@@ -76,9 +76,7 @@ impl Unserved {
     fn of(map: &ClusterMap, reachable: &BTreeSet<BrickId>) -> Unserved {
         let served = |chain: &Chain| chain.head().is_some_and(|head| reachable.contains(&head));
         let mut unserved = Unserved { chains: 0, bricks: BTreeMap::new() };
-        for chain in
-            cli::admin::status::health::unavailable(map, served).iter().filter_map(|id| map.chains.get(id))
-        {
+        for chain in health::protection::unavailable(map, served).iter().filter_map(|id| map.chains.get(id)) {
             unserved.chains += 1;
             for brick in chain.with_all().filter(|brick| !reachable.contains(brick)) {
                 if let Some(info) = map.bricks.get(&brick) {

@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
-use std::process::{Child, Command, ExitStatus};
+use std::process::{Child, Command};
 use std::sync::Arc;
 
 use anyhow::{Context, Result, anyhow};
+use cli::launch::mount::{MountArgs, TAKE_OVER, TOKEN_VARIABLE};
 use cli::process::lifecycle::StopSignals;
-use cli::roles::mount::{MountArgs, TAKE_OVER, TOKEN_VARIABLE};
 use cli::term::errors;
 use fs_client::Mount;
 use fs_client::handover::{HandoverError, Origin, Predecessor};
@@ -107,15 +107,6 @@ fn leave(successor: &Child, is_stopped: bool, parents_end: Option<OwnedFd>, moun
     }
 }
 
-/// The likely cause of a successor's early end. An older program exits, because it does not know `--take-over`.
-fn advice(status: ExitStatus) -> &'static str {
-    if status.code().is_some() {
-        "A program older than 0.3.0 cannot take over a mount"
-    } else {
-        "Check that the program file is complete, and that it runs with --version"
-    }
-}
-
 /// Returns the successor, which serves the mount now. It reports a failure to the command itself.
 fn hand_over(mount: &Mount, origin: &Origin, descriptors: &BTreeMap<String, OwnedFd>) -> Result<Child> {
     let attempt = || {
@@ -126,9 +117,9 @@ fn hand_over(mount: &Mount, origin: &Origin, descriptors: &BTreeMap<String, Owne
         Err(match error {
             HandoverError::Ended => {
                 anyhow!(
-                    "{} has ended ({status}); see the mount's log. {}",
-                    origin.program.display(),
-                    advice(status)
+                    "{} has ended ({status}); see the mount's log. Check that the program file is complete, and that it \
+                     runs with --version",
+                    origin.program.display()
                 )
             }
             error => error.into(),
@@ -168,24 +159,11 @@ fn take_over_from(predecessor: &Predecessor, options: &MountArgs) -> Result<(Mou
     let origin = predecessor.origin().clone();
     let credential = Credential::load(&origin.credential)?;
     let net = super::network(&credential, &origin.credential)?;
-    let settings = super::client_settings(options, &credential, predecessor.host(), predecessor.mount());
-    let mut successor = predecessor.prepare_with(settings, net.clone(), &super::mount_settings(options))?;
+    let config = super::client_config(options, &credential, predecessor.host(), predecessor.mount());
+    let mut successor = predecessor.prepare(config, net.clone(), &super::mount_config(options))?;
     let attached = Attached::of(successor.take_descriptors())?;
     let exporter = Exporter::inherit(attached.descriptors.get(METRICS))?;
     let (client, mount) = successor.take_over()?;
-    super::follow_server_names(&client, options);
+    super::follow_servers(&client, options, &origin.credential);
     Ok((Mounted { client, mount: Arc::new(mount), net, origin }, exporter, attached))
-}
-
-#[cfg(test)]
-mod tests {
-    use std::os::unix::process::ExitStatusExt;
-
-    use super::*;
-
-    #[test]
-    fn a_successor_that_dies_of_a_signal_is_not_called_old() {
-        let (exited, killed) = (ExitStatus::from_raw(2 << 8), ExitStatus::from_raw(11));
-        assert!(advice(exited).contains("older") && !advice(killed).contains("older"));
-    }
 }

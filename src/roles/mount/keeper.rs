@@ -10,7 +10,7 @@ use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
 
 use anyhow::{Context, Result, bail};
-use cli::roles::mount::TOKEN_VARIABLE;
+use cli::launch::mount::TOKEN_VARIABLE;
 use fs_client::Mount;
 
 /// Its hidden subcommand.

@@ -14,7 +14,7 @@ use std::path::Path;
 use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result};
-use cli::roles::mount::TOKEN_VARIABLE;
+use cli::launch::mount::TOKEN_VARIABLE;
 use nix::sys::signal::{SigSet, Signal};
 use rustix::io::Errno;
 use rustix::process::WaitOptions;

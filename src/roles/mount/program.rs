@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use cli::roles::mount::PROGRAM;
+use cli::launch::mount::PROGRAM;
 use rustix::fs::StatVfsMountFlags;
 
 const RUNNING: &str = "/proc/self/exe";

@@ -8,7 +8,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result, bail, ensure};
-use cli::roles::mount::{MountArgs, UMOUNT_PROGRAM};
+use cli::launch::mount::{MountArgs, UMOUNT_PROGRAM};
 use rustix::io::Errno;
 use rustix::mount::{OpenTreeFlags, open_tree};
 

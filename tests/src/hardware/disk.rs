@@ -131,6 +131,32 @@ impl Drop for ModelDisk {
     }
 }
 
+/// Makes the model disk below a block device slow, or dead.
+#[derive(Debug)]
+pub struct Fault(Arc<Drive>);
+
+impl Fault {
+    /// Attaches an empty disk without delays to a free loop device, whose path it returns. It creates the file `image`.
+    pub(crate) fn attach(image: &Path, mib: u64) -> Result<(String, Fault)> {
+        let drive = Arc::new(Drive::new());
+        File::create_new(image).with_context(|| format!("cannot create {}", image.display()))?;
+        serve(image, mib << 20, drive.clone())?;
+        let device = Run::new("losetup").args(["--find", "--show"]).arg(image).ok();
+        unmount_below(image);
+        Ok((device?.text(), Fault(drive)))
+    }
+
+    /// Sets the speed of all further requests.
+    pub fn set_speed(&self, speed: Speed) {
+        self.0.state().speed = speed;
+    }
+
+    /// Fails all further reads and writes.
+    pub fn kill(&self) {
+        self.0.state().is_dead = true;
+    }
+}
+
 /// Unwritten blocks read as zeros, so neither `mkfs` nor the kernel needs to clear the journal and the inode tables.
 fn mount_new_ext4(image: &Path, dir: &Path) -> Result<()> {
     let extended = "nodiscard,lazy_itable_init=1,lazy_journal_init=1";
@@ -150,6 +176,7 @@ struct Drive {
 struct State {
     speed: Speed,
     hangs: bool,
+    is_dead: bool,
     counts: DiskCounts,
     /// The end of the previous read or write.
     position: u64,
@@ -167,6 +194,7 @@ impl Drive {
         let state = State {
             speed: Speed::UNLIMITED,
             hangs: false,
+            is_dead: false,
             counts: DiskCounts::default(),
             position: 0,
             busy_until: Instant::now(),
@@ -179,8 +207,11 @@ impl Drive {
     }
 
     /// Counts a request, and returns when the disk would have completed it.
-    fn wait_for(&self, operation: Operation) {
+    fn wait_for(&self, operation: Operation) -> std::io::Result<()> {
         let mut state = self.state();
+        if state.is_dead {
+            return Err(rustix::io::Errno::IO.into());
+        }
         let takes = state.count(operation);
         state = self.resumed.wait_while(state, |state| state.hangs).unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
@@ -189,6 +220,7 @@ impl Drive {
         let left = state.busy_until.saturating_duration_since(now);
         drop(state);
         std::thread::sleep(left);
+        Ok(())
     }
 }
 
@@ -314,9 +346,9 @@ impl Filesystem for Content {
         reply: ReplyData,
     ) {
         let length = self.bytes.saturating_sub(offset).min(u64::from(size));
-        self.drive.wait_for(Operation::Read(offset..offset + length));
+        let served = self.drive.wait_for(Operation::Read(offset..offset + length));
         let mut data = vec![0; length as usize];
-        match self.memory.read_exact_at(&mut data, offset) {
+        match served.and_then(|()| self.memory.read_exact_at(&mut data, offset)) {
             Ok(()) => reply.data(&data),
             Err(_) => reply.error(Errno::EIO),
         }
@@ -334,16 +366,18 @@ impl Filesystem for Content {
         _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        self.drive.wait_for(Operation::Write(offset..offset + data.len() as u64));
-        match self.memory.write_all_at(data, offset) {
+        let served = self.drive.wait_for(Operation::Write(offset..offset + data.len() as u64));
+        match served.and_then(|()| self.memory.write_all_at(data, offset)) {
             Ok(()) => reply.written(data.len() as u32),
             Err(_) => reply.error(Errno::EIO),
         }
     }
 
     fn fsync(&self, _: &Request, _: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        self.drive.wait_for(Operation::Flush);
-        reply.ok();
+        match self.drive.wait_for(Operation::Flush) {
+            Ok(()) => reply.ok(),
+            Err(_) => reply.error(Errno::EIO),
+        }
     }
 
     /// The loop device writes zeros with this call.
@@ -354,12 +388,12 @@ impl Filesystem for Content {
         _: FileHandle,
         offset: u64,
         length: u64,
-        _: i32,
+        _: fuser::FallocateFlags,
         reply: ReplyEmpty,
     ) {
-        self.drive.wait_for(Operation::Write(offset..offset + length));
+        let served = self.drive.wait_for(Operation::Write(offset..offset + length));
         let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        match rustix::fs::fallocate(&self.memory, punch, offset, length) {
+        match served.and_then(|()| Ok(rustix::fs::fallocate(&self.memory, punch, offset, length)?)) {
             Ok(()) => reply.ok(),
             Err(_) => reply.error(Errno::EIO),
         }

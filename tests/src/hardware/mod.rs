@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 
-pub use self::disk::{DiskCounts, ModelDisk, Speed};
+pub use self::disk::{DiskCounts, Fault, ModelDisk, Speed};
 pub use self::link::{Impairment, LinkCounts, ModelLink};
 use crate::run::Run;
 

@@ -1,10 +1,10 @@
 //! One process of a race.
 
 use std::collections::HashMap;
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
 use std::io::{ErrorKind, IoSlice, Write};
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
@@ -127,16 +127,23 @@ impl Worker {
     /// Runs one random step.
     pub fn step(&mut self) -> Result<()> {
         let name = [0, 0, 0, 1, SPARSE, SPARSE, SPARSE, MAPPED][self.rng.below(8) as usize];
-        match self.rng.below(20) {
+        match self.rng.below(21) {
             0..7 => self.read_some(name, Mode::Read),
             7 => self.read_some(name, Mode::Update),
             8 => self.read_some(name, Mode::Direct),
             9 => self.load(name),
             10 => self.keep(name),
+            11 => self.chmod(name),
             _ if name == MAPPED => self.store(),
             _ => self.change(name),
         }
         .with_context(|| format!("operation {} on {}", self.last_id, NAMES[name]))
+    }
+
+    /// The reply gives the kernel a size, which it does not check against its readers.
+    fn chmod(&mut self, name: usize) -> Result<()> {
+        let mode = if self.rng.chance(50) { 0o644 } else { 0o664 };
+        Ok(self.open(name, Mode::Read)?.file.set_permissions(Permissions::from_mode(mode))?)
     }
 
     fn change(&mut self, name: usize) -> Result<()> {

@@ -20,8 +20,8 @@ use wire::net::{Net, Role};
 use wire::timing::RETIRED_LAYER_LIFETIME;
 use wire::version::Added;
 
-use crate::grants::{Chunk, NEEDS_GRANT, Program, SERVED};
 use crate::layers::{LIMIT, NAMESPACE, Site, create, expect, make_volume, snapshot, write};
+use crate::slow::grants::{Chunk, NEEDS_GRANT, Program, SERVED};
 
 /// The second piece of a 2+1 stripe begins within the first MiB.
 const SIZE: usize = 1_500_000;

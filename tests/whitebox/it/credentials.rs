@@ -130,7 +130,7 @@ async fn namespace_and_bricks_keep_a_client_read_only() -> Result<()> {
     assert_eq!(scene.ask_brick(&file, punch).await?, refused);
     let map = scene.client.map();
     let relayed = |chain: ChainRef, key| {
-        let request = postcard::to_stdvec(&punch(chain, key)).unwrap_or_default().into();
+        let request = postcard::to_vec(&punch(chain, key)).unwrap_or_default().into();
         BrickRequest::Relay { to: map.chains[&chain.id].members[0].brick, request }
     };
     assert_eq!(scene.ask_brick(&file, relayed).await?, refused);

@@ -23,7 +23,7 @@ use wire::meta::{
 use wire::net::{Authority, Credential, Endpoint, MemoryHub, Net, NetConfig, Restrictions, Role};
 use wire::version::Added;
 
-use crate::grants::{NEEDS_GRANT, Program, SERVED};
+use crate::slow::grants::{NEEDS_GRANT, Program, SERVED};
 
 pub const LIMIT: Duration = Duration::from_secs(60);
 const CLUSTER: ClusterId = ClusterId([5; 16]);

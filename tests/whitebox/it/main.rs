@@ -3,9 +3,7 @@
 
 mod converted;
 mod credentials;
-mod grants;
-mod hosts_leaders;
 mod layers;
-mod mixed_versions;
 mod repair;
-mod screenshots;
+mod slow;
+mod soak;

@@ -4,9 +4,10 @@
 //! 2. A cancelled wait loses no permit (`cancelled_wait_loses_no_permit`).
 //! 3. Taking a free permit needs no lock.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 use super::{Queue, Requester};
@@ -44,7 +45,7 @@ impl Semaphore {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// The free permits.
@@ -54,7 +55,7 @@ impl Semaphore {
 
     /// Takes `count` permits if they are free.
     pub fn try_acquire(&self, count: usize) -> Option<Permit<'_>> {
-        self.free.fetch_update(Ordering::AcqRel, Ordering::Acquire, |free| free.checked_sub(count)).ok()?;
+        self.free.try_update(Ordering::AcqRel, Ordering::Acquire, |free| free.checked_sub(count)).ok()?;
         Some(Permit { semaphore: self, count })
     }
 
@@ -97,7 +98,7 @@ impl Semaphore {
     /// Removes up to `most` free permits, and returns their number.
     pub fn forget_permits(&self, most: usize) -> usize {
         let reduce = |free: usize| Some(free.saturating_sub(most));
-        self.free.fetch_update(Ordering::AcqRel, Ordering::Acquire, reduce).map_or(0, |free| free.min(most))
+        self.free.try_update(Ordering::AcqRel, Ordering::Acquire, reduce).map_or(0, |free| free.min(most))
     }
 
     /// Gives `count` further permits to the waiters, and frees the rest if no task waits any more.

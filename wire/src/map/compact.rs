@@ -108,7 +108,7 @@ mod tests {
             for (version, set) in (3..).zip(&sets) {
                 tables.push(TableVersion(version), set);
             }
-            let decoded: CompactTables = postcard::from_bytes(&postcard::to_stdvec(&tables).unwrap()).unwrap();
+            let decoded: CompactTables = postcard::from_bytes(&postcard::to_vec(&tables).unwrap()).unwrap();
             for (version, set) in (3..).zip(&sets) {
                 let mut slots = decoded.get(TableVersion(version)).unwrap().to_vec();
                 slots.sort_unstable();

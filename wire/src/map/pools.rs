@@ -451,7 +451,7 @@ pub(crate) mod tests {
 
     /// Six bricks on three hosts, with one chain of two copies.
     fn released() -> ClusterMap {
-        let mut map = ClusterMap::new(ClusterId([1; 16]), 2);
+        let mut map = ClusterMap::with_version(ClusterId([1; 16]), 2, crate::version::FORMAT_BASE);
         for id in (0..6).map(BrickId) {
             let info = BrickInfo {
                 id,

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Chain, ClusterMap};
+use super::{BrickInfo, Chain, ClusterMap};
 use crate::id::{BrickId, ChainId, PoolId};
 
 /// The further failures after which all data of a pool is still readable, whichever disks or hosts fail.
@@ -31,12 +31,25 @@ impl ClusterMap {
         pool: PoolId,
         counts: impl Fn(ChainId, BrickId) -> bool,
     ) -> Option<Tolerance> {
+        self.tolerance_by(pool, counts, |brick| &brick.host)
+    }
+
+    /// As [`ClusterMap::tolerance_with`], but [`Tolerance::hosts`] counts the failure domains that `domain` gives.
+    pub fn tolerance_by<'a, D: Ord>(
+        &'a self,
+        pool: PoolId,
+        counts: impl Fn(ChainId, BrickId) -> bool,
+        domain: impl Fn(&'a BrickInfo) -> D,
+    ) -> Option<Tolerance> {
+        let of = |bricks: Vec<BrickId>, needed| {
+            Tolerance::of(bricks.iter().filter_map(|brick| self.bricks.get(brick)).map(&domain), needed)
+        };
         let counted =
             |chain: &Chain| Vec::from_iter(chain.serving().filter(|brick| counts(chain.id, *brick)));
         let each: Option<Vec<Tolerance>> = match self.pool(pool)?.redundancy.code() {
             None => {
                 let chains = self.chains_in(pool).filter(|chain| !chain.is_lost());
-                chains.map(|chain| self.tolerance_of(counted(chain).into_iter(), 1)).collect()
+                chains.map(|chain| of(counted(chain), 1)).collect()
             }
             Some(code) => (self.groups_in(pool))
                 .map(|group| {
@@ -44,7 +57,7 @@ impl ClusterMap {
                         .chains
                         .iter()
                         .filter_map(|chain| counted(self.chains.get(chain)?).first().copied());
-                    self.tolerance_of(heads, code.data)
+                    of(heads.collect(), code.data)
                 })
                 .collect(),
         };
@@ -55,11 +68,18 @@ impl ClusterMap {
 
     /// The tolerance of data that is readable from any `needed` of these bricks.
     pub fn tolerance_of(&self, bricks: impl Iterator<Item = BrickId>, needed: u8) -> Option<Tolerance> {
-        let mut by_host: BTreeMap<&str, u8> = BTreeMap::new();
-        for brick in bricks.filter_map(|brick| self.bricks.get(&brick)) {
-            *by_host.entry(&brick.host).or_default() += 1;
+        Tolerance::of(bricks.filter_map(|brick| self.bricks.get(&brick)).map(|brick| &brick.host), needed)
+    }
+}
+
+impl Tolerance {
+    /// The tolerance of a service that needs any `needed` of some members, given the failure domain of each.
+    pub fn of<D: Ord>(domains: impl Iterator<Item = D>, needed: u8) -> Option<Tolerance> {
+        let mut by_domain: BTreeMap<D, u8> = BTreeMap::new();
+        for domain in domains {
+            *by_domain.entry(domain).or_default() += 1;
         }
-        let mut counts: Vec<u8> = by_host.into_values().collect();
+        let mut counts: Vec<u8> = by_domain.into_values().collect();
         counts.sort_unstable();
         let disks = counts.iter().sum::<u8>().checked_sub(needed)?;
         let (mut spare, mut hosts) = (disks, 0);

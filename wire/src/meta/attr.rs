@@ -139,7 +139,7 @@ pub struct Attr {
     pub atime: Timestamp,
     /// The time of the last modification of the data. It increases strictly, unless it is set explicitly.
     pub mtime: Timestamp,
-    /// The time of the last change of the data or attributes. It increases strictly.
+    /// The time of the last change of the data or attributes. It never falls. [`Attr::change_id`] orders replies.
     pub ctime: Timestamp,
     /// The creation time.
     pub btime: Timestamp,
@@ -161,7 +161,13 @@ pub struct Attr {
     pub known_holes: Since<5, Ranges>,
     /// The [`Layer::written`] of a file that is not layered.
     pub written: Since<5, Epochs>,
+    /// Counts the changes that have kept the ctime. Only the write-back of a regular file makes one.
+    pub changes: Since<6, u64>,
 }
+
+/// Identifies and orders the states of one inode, as the change attribute of NFS 4 does.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ChangeId(Timestamp, u64);
 
 /// The most ranges in [`Attr::data`]. A file with more forgets the shortest ones.
 pub const MAX_DATA_RANGES: usize = 16;
@@ -169,6 +175,11 @@ pub const MAX_DATA_RANGES: usize = 16;
 impl Attr {
     /// The most ranges in [`Attr::known_holes`]. With more, a page of directory entries could exceed a frame.
     pub const MAX_KNOWN_HOLES: usize = 12;
+
+    /// A value that rises with every change of the inode.
+    pub fn change_id(&self) -> ChangeId {
+        ChangeId(self.ctime, *self.changes)
+    }
 
     /// The only layer of a file that is not layered.
     pub fn plain_layer(&self) -> Layer {

@@ -30,7 +30,6 @@ pub struct InodeSummary {
     /// Whether a client or a job writes it. Chunks past `size` are then expected, and fragments can be absent.
     pub open_for_write: bool,
     /// Whether it has a pending truncation or removal. Leftover chunks are then expected.
-    #[serde(rename = "trimming")]
     pub truncating: bool,
     /// Set for a coded layer, whose chunks are fragments. `layout` then means nothing.
     pub coded: Since<4, Option<CodedLayout>>,
@@ -104,10 +103,8 @@ pub enum CheckRequest {
         max: u32,
     },
     /// As `Namespace`, and also counts the repairable inconsistencies. -> `Scanned`
-    #[serde(rename = "Survey")]
     Scan,
     /// As `Scan`, on the receiving server's own state, even if it is not the leader. -> `Scanned`
-    #[serde(rename = "OwnSurvey")]
     ScanLocal,
     /// Scans again and repairs the repairable inconsistencies, in order of priority. -> `Repaired`
     Repair,
@@ -145,7 +142,6 @@ pub enum CheckReply {
         end: bool,
     },
     /// As `Problems`, with the number of possible repairs.
-    #[serde(rename = "Surveyed")]
     Scanned {
         /// The number of inodes checked.
         inodes: u64,
@@ -154,7 +150,6 @@ pub enum CheckReply {
         /// Descriptions of at most 1,000 inconsistencies.
         problems: Vec<String>,
         /// The number of inconsistencies that [`CheckRequest::Repair`] can repair.
-        #[serde(rename = "mendable")]
         repairable: u64,
     },
     /// The result of a repair.
@@ -162,12 +157,10 @@ pub enum CheckReply {
         /// The first [`MAX_REPAIRS`] repairs, in order.
         repairs: Vec<Repair>,
         /// The number of repairs that the list omits.
-        #[serde(rename = "untold")]
         omitted: u64,
         /// Whether more may remain. The caller should then repeat the request.
         more: bool,
         /// Whether the cluster has an exclusive mount. Its kernel may keep showing the cached, unrepaired state.
-        #[serde(rename = "sole")]
         has_exclusive_mount: bool,
     },
     /// The operation outlasts one request. The server abandons it unless the caller sends [`CheckRequest::Await`] with
@@ -191,7 +184,6 @@ pub const MAX_REPAIRS: usize = 1024;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Repair {
     /// A description for the administrator.
-    #[serde(rename = "what")]
     pub description: String,
     /// The affected path from the root of the filesystem, if it is known.
     pub path: Option<Bytes>,
@@ -211,7 +203,7 @@ mod tests {
             (CheckRequest::Repair, "04"),
         ];
         for (request, hex) in requests {
-            let bytes = postcard::to_allocvec(&request).unwrap_or_default();
+            let bytes = postcard::to_vec(&request).unwrap_or_default();
             assert_eq!(bytes.iter().map(|b| format!("{b:02x}")).collect::<String>(), hex, "{request:?}");
             assert_eq!(postcard::from_bytes(&bytes), Ok(request));
         }
@@ -232,7 +224,7 @@ mod tests {
             ),
         ];
         for (reply, hex) in replies {
-            let bytes = postcard::to_allocvec(&reply).unwrap_or_default();
+            let bytes = postcard::to_vec(&reply).unwrap_or_default();
             let found: String = bytes.iter().map(|b| format!("{b:02x}")).collect();
             assert_eq!(found, hex.replace(' ', ""), "{reply:?}");
             assert_eq!(postcard::from_bytes(&bytes), Ok(reply));

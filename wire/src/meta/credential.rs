@@ -22,7 +22,7 @@ pub struct CredentialInfo {
     pub restrictions: Restrictions,
     /// The expiry of its newest certificate, in seconds since 1970.
     pub expires_s: i64,
-    /// The host name that its first user reported.
+    /// The host name that its first user reported, unless its holder has set another.
     pub host: String,
 }
 
@@ -85,4 +85,6 @@ pub enum CredentialRequest {
     ListTokens(Added<6, ()>),
     /// Makes a join token expire now, with the tokens for the roles of its hosts. -> `Done`
     RevokeToken(Added<6, TokenHash>),
+    /// Records the host that has the caller's own credential now. -> `Done`
+    SetHost(Added<6, String>),
 }

@@ -29,21 +29,18 @@ pub struct DelegatedDirs {
 
 /// A delegated operation, with the time and the session in which the client applied it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename = "Step")]
 pub struct DelegatedStep {
     /// The time, by the client's estimate of the namespace's clock.
     pub at: Timestamp,
     /// The session. A step that is flushed in a later session never undoes what other clients have done since.
     pub session: SessionId,
     /// The operation.
-    #[serde(rename = "deed")]
     pub op: DelegatedOp,
 }
 
 /// An operation that a client applied under a delegation. Each names its inode, so the namespace can recognise one that
 /// it has already applied.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename = "Deed")]
 pub enum DelegatedOp {
     /// Created a regular file.
     Create {
@@ -152,10 +149,8 @@ pub enum DelegatedOp {
         /// The file. No other client has looked it up.
         ino: Ino,
         /// The data: 1 to [`crate::meta::MAX_INLINE_BYTES`] bytes.
-        #[serde(rename = "content")]
         data: Bytes,
         /// The file's `ctime` before the write. In a later session, the step applies only if the file still has it.
-        #[serde(rename = "of")]
         base_ctime: Timestamp,
         /// The time of the last write, which is later than `base_ctime`. It becomes the file's `mtime` and `ctime`.
         mtime: Timestamp,
@@ -227,6 +222,29 @@ impl DelegatedOp {
     }
 }
 
+/// Delegated operations that the leader keeps in memory until the client has flushed them. It applies them before it takes
+/// the delegations away, so no other client can create one of their names.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Deposit {
+    /// As in [`FsRequest::FlushDelegated`](crate::meta::FsRequest::FlushDelegated).
+    pub incarnation: crate::id::BootId,
+    /// The number of the first step.
+    pub first: u64,
+    /// At most [`MAX_FLUSH_STEPS`].
+    pub steps: Vec<DelegatedStep>,
+    /// The steps up to this number are flushed. Those between it and `first` are in earlier deposits.
+    pub flushed: u64,
+    /// The delegated directory that the client relies on.
+    pub dir: Ino,
+}
+
+impl Deposit {
+    /// The number of the step after its last one.
+    pub fn end(&self) -> u64 {
+        self.first.saturating_add(self.steps.len() as u64)
+    }
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
@@ -250,7 +268,7 @@ mod tests {
             (now, &[48, 0xac, 2, 7, 1, 2, 5, 6, 7, 0xac, 2, 9]),
         ];
         for (request, expected) in golden {
-            let bytes = postcard::to_stdvec(&request).unwrap();
+            let bytes = postcard::to_vec(&request).unwrap();
             assert_eq!(bytes, expected, "{request:?}");
             assert_eq!(postcard::from_bytes::<FsRequest>(&bytes).unwrap(), request);
         }

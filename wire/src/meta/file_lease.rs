@@ -18,7 +18,9 @@ use crate::job::{Job, JobReport};
 use crate::layer::{Holes, Layer};
 use crate::layout::FileLayout;
 use crate::meta::volume::SnapshotRef;
-use crate::meta::{Access, Attr, DeferredSetAttr, FileFlags, Reservation, ReservationChange, Timestamp};
+use crate::meta::{
+    Access, Attr, DeferredSetAttr, FileFlags, LockRecall, Reservation, ReservationChange, Timestamp,
+};
 use crate::ranges::{HoleChanges, Ranges};
 use crate::version::{Added, Since};
 
@@ -44,6 +46,8 @@ pub struct FileVersions {
     pub data: DataVersion,
     /// Rises with each change of the size by `truncate`, and with each [`Storage::Forget`].
     pub truncations: u64,
+    /// The session of the last grant, unless the file was empty then.
+    pub writer: Since<6, Option<SessionId>>,
 }
 
 /// Why a write lease is not granted.
@@ -144,6 +148,8 @@ pub struct FileState {
     pub layers: Since<4, Vec<Layer>>,
     /// The holes of the last of those layers, if it is coded.
     pub holes: Since<5, Holes>,
+    /// Another session has the file open, and may have mapped it. Only the reply to `Acquire` sets it.
+    pub is_open_elsewhere: Since<6, bool>,
 }
 
 impl FileState {
@@ -162,6 +168,7 @@ impl FileState {
             has_quota,
             layers,
             holes: Since::default(),
+            is_open_elsewhere: Since::default(),
             map,
         }
     }
@@ -179,11 +186,6 @@ pub struct Written {
 }
 
 impl Written {
-    /// The least ctime after the flush of these writes, for attributes that may include that flush already.
-    pub fn least_ctime(&self, attr: &Attr) -> Timestamp {
-        if attr.size >= self.end && attr.mtime == self.mtime { attr.ctime } else { attr.ctime.next() }
-    }
-
     /// Applies the writes to attributes that do not include them yet.
     pub fn apply_to(&self, attr: &mut Attr) {
         attr.size = attr.size.max(self.end);
@@ -221,7 +223,7 @@ pub struct Flush {
     pub grant: DataVersion,
     /// The new location of the data, if it changes.
     pub storage: Option<Storage>,
-    /// Writes since the last flush. The bricks have committed them, unless the client is of release 0.2.0.
+    /// Writes since the last flush. The bricks have committed them.
     pub written: Option<Written>,
     /// Bytes to add to [`Attr::data`], in at most [`MAX_FLUSHED_RANGES`].
     pub data: Since<5, Ranges>,
@@ -301,6 +303,8 @@ pub enum LeaseRequest {
     CloneFile(Added<4, CloneFile>),
     /// Reports the state of a job. -> `Done`, or `Superseded` if the session does not have that job any more
     ReportJob(Added<4, JobReport>),
+    /// Has the other sessions that have a file open drop their kernels' pages of it. It waits a limited time. -> `Done`
+    DropPages(Added<6, Ino>),
 }
 
 impl LeaseRequest {
@@ -311,6 +315,7 @@ impl LeaseRequest {
             Self::Flush(flush) => Some(flush.ino),
             Self::RecallTree(ino) | Self::Layers(ino) => Some(ino.0),
             Self::CloneFile(clone) => Some(clone.0.to),
+            Self::DropPages(ino) => Some(ino.0),
             Self::Opens { .. } | Self::Release(_) | Self::Glimpsed(_) | Self::ReportJob(_) => None,
         }
     }
@@ -337,7 +342,6 @@ pub enum RecalledFor {
 
 /// The leader's requests to a holder of write leases. The leader repeats them every second until the holder answers.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(rename = "Recalls")]
 pub struct LeaseRecalls {
     /// Grants to release.
     pub leases: Vec<(Ino, DataVersion, RecalledFor)>,
@@ -345,12 +349,24 @@ pub struct LeaseRecalls {
     pub glimpses: Vec<(u64, Ino)>,
     /// Jobs to run. A repetition can arrive after the final report of a job, and must not run it again.
     pub jobs: Since<4, Vec<Job>>,
+    /// Lock delegations to return.
+    pub locks: Since<6, Vec<LockRecall>>,
+    /// Files whose pages the kernel is to drop. The client then answers each id as it does a glimpse.
+    pub pages: Since<6, Vec<(u64, Ino)>>,
+    /// A snapshot is about to pause writers, so the client is to keep its buffers small for a while. If they are small
+    /// already, it answers each id as it does a glimpse.
+    pub drains: Since<6, Vec<u64>>,
 }
 
 impl LeaseRecalls {
-    /// Whether there are no recalls, glimpses or jobs.
+    /// Whether it has no request.
     pub fn is_empty(&self) -> bool {
-        self.leases.is_empty() && self.glimpses.is_empty() && self.jobs.is_empty()
+        self.leases.is_empty()
+            && self.glimpses.is_empty()
+            && self.jobs.is_empty()
+            && self.locks.is_empty()
+            && self.pages.is_empty()
+            && self.drains.is_empty()
     }
 }
 

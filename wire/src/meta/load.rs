@@ -1,7 +1,6 @@
 //! The load on the filesystem: what mounts count for each job, VM and user, and what the leader makes of their reports.
 //!
-//! [`ClusterRequest::Load`](super::ClusterRequest::Load) needs the cluster version [`LOAD`](crate::version::LOAD). A mount
-//! counts at every version, and gives a job's totals to its agent through [`JOB_TOTALS_XATTR`].
+//! A mount gives a job's totals to its agent through [`JOB_TOTALS_XATTR`].
 
 use std::ops::AddAssign;
 use std::time::Duration;
@@ -34,7 +33,6 @@ const BYTES_PER_CALL: u64 = 64 << 10;
 /// | `JOB.TASK` | returns the task's [`IoCounts`] on this mount as a JSON object of under 1 KiB; all are 0 for an unknown task |
 /// | `JOB.TASK.forget` | discards those counts, and returns nothing |
 ///
-/// A mount of an older release answers `EOPNOTSUPP`.
 pub const JOB_TOTALS_XATTR: &str = "system.brickyard.io.";
 
 /// The job or VM that a process belongs to.

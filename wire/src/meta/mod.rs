@@ -17,6 +17,7 @@ mod fs;
 mod listing;
 pub mod load;
 mod lock;
+pub mod lock_table;
 mod moves;
 mod name;
 mod read_lease;
@@ -32,24 +33,24 @@ use crate::handshake::Service;
 use crate::id::{CallSeq, SessionId};
 use crate::net::Protocol;
 
-pub use attr::{Attr, FileKind, MAX_DATA_RANGES, SetTime, Timestamp};
+pub use attr::{Attr, ChangeId, FileKind, MAX_DATA_RANGES, SetTime, Timestamp};
 pub use check::{
     CheckReply, CheckRequest, FileVersion, InodeSummary, MAX_REPAIRS, Readers, ReadersQuery, Repair,
 };
 pub use cluster::{
     AdoptRejection, AuthorityText, BackupReply, BackupRequest, BrickRegistration, BrickRejection,
     BrickReport, Class, ClassSetting, ClockReading, ClockSkew, ClusterReply, ClusterRequest, ClusterStatus,
-    Cold, DesiredState, DiskShare, DiskSpace, Downtime, Loss, LossReport, MAX_CLASS_NAME_BYTES,
-    MAX_CLASS_SETTINGS, MAX_CLASSES, MAX_CLOCK_STEP, MAX_MAP_BYTES, MAX_PATHS, NewBrick, Order, PoolChange,
-    PoolRejection, PoolReply, PoolRequest, PoolStatus, Process, ProcessVersion, RejectedBrick, RenewalNews,
-    RenewalQuery, RepairObstacle, Rollback, SeenMap, ServerDisk, ServerInfo, ServerRejection, SessionAttempt,
-    SessionClass, SessionGrant, SessionStatus, SettingsChange, Sharing, SlowDisk, UpgradeRequest, Versions,
-    WORKER_MOUNT, is_full, slewed,
+    Cold, DesiredState, Device, DiskShare, DiskSpace, Downtime, Loss, LossReport, MAX_CLASS_NAME_BYTES,
+    MAX_CLASS_SETTINGS, MAX_CLASSES, MAX_CLOCK_STEP, MAX_MAP_BYTES, MAX_PATHS, MIN_FREE_BYTES, NewBrick,
+    Order, PoolChange, PoolRejection, PoolReply, PoolRequest, PoolStatus, Process, ProcessVersion,
+    RejectedBrick, RenewalNews, RenewalQuery, RepairObstacle, Rollback, SeenMap, ServerDisk, ServerInfo,
+    ServerRejection, SessionAttempt, SessionClass, SessionGrant, SessionStatus, SettingsChange, Sharing,
+    SlowDisk, UpgradeRequest, Versions, WORKER_MOUNT, has_space, is_full, slewed,
 };
 pub use credential::{CredentialInfo, CredentialRequest, MAX_CREDENTIALS, TokenInfo, TokenPurpose};
 pub use delegation::{
-    DelegatedDirs, DelegatedOp, DelegatedStep, MAX_DELEGATED_ENTRIES, MAX_FLUSH_STEPS, MAX_RESERVED_INODES,
-    MAX_UNFLUSHED_STEPS,
+    DelegatedDirs, DelegatedOp, DelegatedStep, Deposit, MAX_DELEGATED_ENTRIES, MAX_FLUSH_STEPS,
+    MAX_RESERVED_INODES, MAX_UNFLUSHED_STEPS,
 };
 pub use file_lease::{
     CloneFile, Denial, FileLease, FileState, FileVersions, Flush, LeaseRecalls, LeaseRequest,
@@ -61,7 +62,9 @@ pub use fs::{
     Ownership, RenameMode, ReservedInodes, SeenEntry, StatFs, XattrMode,
 };
 pub use listing::{InlineData, LeasedPage, List, MAX_DIRECTORY_BATCH, MAX_INLINE_BATCH, Page, PageStart};
-pub use lock::{LockHeld, LockKind, LockMode, LockPlace, LockRange, LockRecall, LockRequest, LockWaiter};
+pub use lock::{
+    LockHeld, LockKind, LockMode, LockPlace, LockRange, LockRecall, LockRequest, LockWaiter, ReturnedLocks,
+};
 pub use moves::{MOVES_WAIT, Move, Moves, MovesPosition, Place};
 pub use name::{MAX_NAME_BYTES, Name, NameError};
 pub use read_lease::{
@@ -121,7 +124,6 @@ pub enum MetaRequest {
     /// Reads a server's state as of its last contact with the others. A client sends it when it finds no leader. The
     /// request must [allow stale reads](FsRequest::allows_stale_read). -> `Fs`, or
     /// [`NotLeader`](crate::status::Status::NotLeader) if the server has contact with the others
-    #[serde(rename = "LookBack")]
     StaleRead(FsRequest),
 }
 

@@ -74,12 +74,12 @@ mod tests {
     fn names_are_validated_when_built_and_decoded() {
         for good in [&b"a"[..], b"\xff\xfe", b"...", b"a b\n", &[b'x'; 255]] {
             let name = Name::new(good.to_vec()).unwrap();
-            let sent = postcard::to_stdvec(&name).unwrap();
+            let sent = postcard::to_vec(&name).unwrap();
             assert_eq!(postcard::from_bytes::<Name>(&sent).unwrap(), name);
         }
         for bad in [&b""[..], b".", b"..", b"a/b", b"a\0"] {
             assert_eq!(Name::new(bad.to_vec()), Err(NameError::Invalid));
-            let sent = postcard::to_stdvec(&Bytes::copy_from_slice(bad)).unwrap();
+            let sent = postcard::to_vec(&Bytes::copy_from_slice(bad)).unwrap();
             assert!(postcard::from_bytes::<Name>(&sent).is_err());
         }
         assert_eq!(Name::new(vec![b'x'; 256]), Err(NameError::TooLong));

@@ -44,15 +44,12 @@ pub enum ChangedEntries {
 
 /// The payload of a request whose reply the client wants to cache.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(rename = "Keeper")]
 pub struct ReadLeaseRequest {
     /// The client's count of cache invalidations when it sent the request. `released` covers only leases that it had
     /// requested by then, because this request may arrive late or twice, after newer grants.
-    #[serde(rename = "asked")]
     pub invalidations: u64,
     /// The inodes that the request may change. The client neither uses nor fills their cache entries until it has the
     /// reply.
-    #[serde(rename = "given_back")]
     pub released: Vec<Ino>,
     /// The leases that the client has dropped from its cache, each with its count of invalidations before that. The
     /// leader ends those that were requested by then, and does not follow them.
@@ -61,17 +58,14 @@ pub struct ReadLeaseRequest {
 
 /// The payload of a reply that grants read leases on the inodes that it describes.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(rename = "Leased")]
 pub struct ReadLeaseGrant {
     /// The leader nonce, and a counter that rises when the client's leases start again after an expiry. Leases of
     /// another generation have expired whatever the client's clock says, because that clock stops during a suspend.
-    #[serde(rename = "row")]
     pub generation: (u64, u64),
     /// The attributes of the released inodes after the mutation, and of the inode that it created.
     pub inodes: Vec<Attr>,
     /// The released directories that only this request has changed since. The client's cached entries in them are still
     /// valid, apart from its own change.
-    #[serde(rename = "undisturbed")]
     pub unchanged_dirs: Vec<Ino>,
     /// The versions of the regular files that are leased. No other session holds their write leases.
     pub versions: Vec<(Ino, FileVersions)>,

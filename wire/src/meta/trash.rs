@@ -207,14 +207,14 @@ mod tests {
     #[test]
     fn encoding_is_stable() {
         let keep = TrashRule::Keep { for_s: 300, min_age_s: 60, frees_early: false.into() };
-        let set = |rule| postcard::to_stdvec(&FsRequest::SetTrash { ino: Ino(9), rule }).unwrap();
+        let set = |rule| postcard::to_vec(&FsRequest::SetTrash { ino: Ino(9), rule }).unwrap();
         assert_eq!(set(TrashRule::AsAbove), [31, 9, 0]);
         assert_eq!(set(TrashRule::Free), [31, 9, 1]);
         assert_eq!(set(keep), [31, 9, 2, 0xac, 2, 60]);
-        let of = |of| postcard::to_stdvec(&FsRequest::ListTrashes { of }).unwrap();
+        let of = |of| postcard::to_vec(&FsRequest::ListTrashes { of }).unwrap();
         assert_eq!((of(None), of(Some(Ino(9)))), (vec![32, 0], vec![32, 1, 9]));
         let reply = FsReply::Trashes(vec![TrashSetting { dir: Ino(9), path: "/a".into(), rule: keep }]);
-        assert_eq!(postcard::to_stdvec(&reply).unwrap(), [13, 1, 9, 2, b'/', b'a', 2, 0xac, 2, 60]);
+        assert_eq!(postcard::to_vec(&reply).unwrap(), [13, 1, 9, 2, b'/', b'a', 2, 0xac, 2, 60]);
     }
 
     #[test]

@@ -97,10 +97,8 @@ pub struct Journal {
     /// The index of the next entry.
     pub next: JournalIndex,
     /// The most entries to retain. The oldest are dropped first.
-    #[serde(rename = "most_entries")]
     pub max_entries: u64,
     /// The age at which entries are dropped, in seconds.
-    #[serde(rename = "most_age_s")]
     pub max_age_s: u64,
 }
 
@@ -118,13 +116,10 @@ impl Journal {
 
 /// New limits for the change journal. `None` leaves a limit unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(rename = "JournalChange")]
 pub struct JournalLimits {
     /// See [`Journal::max_entries`].
-    #[serde(rename = "most_entries")]
     pub max_entries: Option<u64>,
     /// See [`Journal::max_age_s`].
-    #[serde(rename = "most_age_s")]
     pub max_age_s: Option<u64>,
 }
 
@@ -136,7 +131,7 @@ mod tests {
     use serde::de::DeserializeOwned;
 
     fn golden<T: Serialize + DeserializeOwned + PartialEq + std::fmt::Debug>(value: &T, expected: &[u8]) {
-        let bytes = postcard::to_stdvec(value).unwrap();
+        let bytes = postcard::to_vec(value).unwrap();
         assert_eq!(bytes, expected, "{value:?}");
         assert_eq!(&postcard::from_bytes::<T>(&bytes).unwrap(), value);
         for len in 0..bytes.len() {

@@ -5,8 +5,9 @@
 //! 2. Every configuration names its own cryptography provider, so nothing depends on a process-wide one.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use quinn::crypto::{CryptoError, HmacKey};
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -287,11 +288,11 @@ pub(crate) struct Verdict(Arc<Mutex<Option<BadCertificate>>>);
 
 impl Verdict {
     fn set(&self, bad_certificate: BadCertificate) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(bad_certificate);
+        *self.0.lock() = Some(bad_certificate);
     }
 
     fn get(&self) -> Option<BadCertificate> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 }
 

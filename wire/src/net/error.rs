@@ -157,6 +157,15 @@ impl NetError {
         }
     }
 
+    /// Whether the peer belongs to another cluster.
+    pub fn is_other_cluster(&self) -> bool {
+        matches!(
+            self,
+            NetError::OtherCluster { .. }
+                | NetError::Refused { refusal: HandshakeRejection::OtherCluster { .. }, .. }
+        )
+    }
+
     /// Whether the same call may succeed shortly. Otherwise the cause must be fixed first.
     pub fn is_transient(&self) -> bool {
         matches!(

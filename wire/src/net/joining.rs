@@ -31,6 +31,11 @@ use crate::net::tls::tls_failure;
 
 /// The time limit for the exchange with one server.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The part of that limit that the handshake may take.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(8);
+/// The first packets of a connection are small, and those of its handshake are not.
+const LOSES_LARGE_PACKETS: &str = "it accepts the connection, but the handshake stalls: either the server hangs, or large packets \
+     get lost, so compare the MTU of both hosts and of the switch ports";
 
 /// Handles join requests on the server.
 pub trait JoinHandler: Send + Sync + 'static {
@@ -137,6 +142,9 @@ pub async fn join_in_place_of(
                 return Ok(credential.with_namespaces(to.iter().copied().map(Endpoint::Tls).collect()));
             }
             Err(error) if error.is_transient() => last = error,
+            // That is the result only if no other address can have a server of this cluster.
+            Err(error @ JoinError::OtherCluster { .. }) if !last.is_transient() => last = error,
+            Err(JoinError::OtherCluster { .. }) => {}
             Err(error) => return Err(error),
         }
     }
@@ -193,22 +201,29 @@ async fn ask(address: SocketAddr, token: &Token, request: &JoinRequest) -> Resul
     let name = ServerName::try_from(cluster_name(token.cluster))
         .map_err(|error| CredentialError::Crypto(error.to_string()))?;
     let connector = TlsConnector::from(trust.config()?);
-    let mut stream = connector.connect(name, tcp).await.map_err(|error| {
-        match trust.bad_certificate() {
-            Some(BadCertificate::OtherAuthority { theirs }) => {
-                return JoinError::OtherCluster { to, token: token.cluster, theirs };
+    let handshake = timeout(HANDSHAKE_TIMEOUT, connector.connect(name, tcp)).await;
+    let mut stream =
+        handshake.map_err(|_| unreachable(LOSES_LARGE_PACKETS.to_owned()))?.map_err(|error| {
+            match trust.bad_certificate() {
+                Some(BadCertificate::OtherAuthority { theirs }) => {
+                    return JoinError::OtherCluster { to, token: token.cluster, theirs };
+                }
+                Some(BadCertificate::Expired) => return JoinError::OtherTime { to },
+                Some(BadCertificate::Other) | None => {}
             }
-            Some(BadCertificate::Expired) => return JoinError::OtherTime { to },
-            Some(BadCertificate::Other) | None => {}
-        }
-        match tls_failure(&error) {
-            // Alert 120: the server does not offer the join protocol. Alert 116: it requires a certificate.
-            Some(Failure::Alert(120 | 116)) => JoinError::NotNamespace { to },
-            Some(Failure::Alert(alert)) => unreachable(format!("it closed the connection (alert {alert})")),
-            Some(Failure::Other(detail)) => unreachable(detail),
-            None => unreachable(error.to_string()),
-        }
-    })?;
+            match tls_failure(&error) {
+                // Alert 120: the server does not offer the join protocol. Alert 116: it requires a certificate.
+                Some(Failure::Alert(120 | 116)) => JoinError::NotNamespace { to },
+                Some(Failure::Alert(alert)) => {
+                    unreachable(format!("it closed the connection (alert {alert})"))
+                }
+                Some(Failure::Other(detail)) => unreachable(detail),
+                None if error.kind() == io::ErrorKind::UnexpectedEof => {
+                    unreachable(LOSES_LARGE_PACKETS.to_owned())
+                }
+                None => unreachable(error.to_string()),
+            }
+        })?;
     let identity = peer_holder(stream.get_ref().1.peer_certificates())?.identity;
     if identity.cluster != token.cluster {
         let theirs = Some(identity.cluster);

@@ -4,10 +4,11 @@
 //! server trusts the identity that the caller states.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -79,8 +80,8 @@ impl MemoryHub {
         MemoryHub { faults: Some(faults), ..MemoryHub::default() }
     }
 
-    fn listeners(&self) -> std::sync::MutexGuard<'_, BTreeMap<u64, Arc<ServingShared>>> {
-        self.listeners.lock().unwrap_or_else(PoisonError::into_inner)
+    fn listeners(&self) -> parking_lot::MutexGuard<'_, BTreeMap<u64, Arc<ServingShared>>> {
+        self.listeners.lock()
     }
 
     /// Registers a listener at `number`, or after the highest one if `number` is 0. `None` if the number is in use.

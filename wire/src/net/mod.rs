@@ -28,7 +28,7 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-pub use crate::endpoint::Endpoint;
+pub use crate::endpoint::{Endpoint, moved_along};
 use crate::frame::Frame;
 pub use crate::handshake::{HandshakeRejection, Identity, Role, Service};
 use crate::version::OLDEST_VERSION;
@@ -69,10 +69,6 @@ pub use pki::{Authority, Credential, CredentialError, JoinKey};
 pub use probe::Probed;
 pub use serving::{Drained, Serving, check_listen};
 pub use typed::{CallError, Protocol, TypedHandler};
-
-// Programs that were written against 0.2.0 use these names.
-#[doc(hidden)]
-pub use self::{FaultSchedule as Weather, HandshakeRejection as Refusal, JoinHandler as Joiner};
 
 use crypto::Crypto;
 use pool::{Lane, Pool};
@@ -167,7 +163,7 @@ impl Net {
             crypto,
             counters: Counters::default(),
             hub: memory,
-            cluster_version: watch::Sender::new(OLDEST_VERSION.min(config.protocol_version)),
+            cluster_version: watch::Sender::new(OLDEST_VERSION),
             has_fallen_back: AtomicBool::new(false),
             config,
         });

@@ -94,6 +94,11 @@ impl CredentialError {
     }
 }
 
+/// Renewals and access grants need P-256, which is not the default of `rcgen`.
+fn new_key() -> Result<KeyPair, CredentialError> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(crypto)
+}
+
 pub(super) fn crypto(error: impl fmt::Display) -> CredentialError {
     CredentialError::Crypto(error.to_string())
 }
@@ -153,7 +158,7 @@ impl fmt::Debug for Authority {
 impl Authority {
     /// Creates the authority of a new cluster.
     pub fn create(cluster: ClusterId) -> Result<Authority, CredentialError> {
-        let key = KeyPair::generate().map_err(crypto)?;
+        let key = new_key()?;
         let mut params = authority_params(cluster);
         let now = SystemTime::now();
         set_validity(&mut params, now - CLOCK_SKEW, now + AUTHORITY_VALIDITY);
@@ -202,7 +207,7 @@ impl Authority {
         restrictions: Restrictions,
         valid: Range<SystemTime>,
     ) -> Result<Credential, CredentialError> {
-        let key = KeyPair::generate().map_err(crypto)?;
+        let key = new_key()?;
         let certificate = self.sign(&key, holder, restrictions, valid)?;
         Credential::from_parts(&certificate.pem(), &key.serialize_pem(), &self.certificate_pem)
     }
@@ -333,7 +338,7 @@ impl JoinKey {
 
     /// Generates a key.
     pub fn create() -> Result<JoinKey, CredentialError> {
-        Ok(JoinKey(KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(crypto)?))
+        Ok(JoinKey(new_key()?))
     }
 
     /// The public half.

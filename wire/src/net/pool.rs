@@ -10,10 +10,11 @@
 //!    (`connections_follow_the_load`).
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::debug;
@@ -169,7 +170,7 @@ impl Pool {
     }
 
     fn peers(&self) -> MutexGuard<'_, HashMap<Key, Slots>> {
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.peers.lock()
     }
 
     pub(crate) fn clear(&self) {
@@ -348,7 +349,7 @@ impl Pool {
                 }
             }
             if let Some(peers) = peers.upgrade() {
-                let mut peers = peers.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut peers = peers.lock();
                 // `Net::disconnect` may have removed the slot meanwhile.
                 let slot = peers.get_mut(&key).and_then(|entry| {
                     entry.slots.iter_mut().find(
@@ -382,7 +383,7 @@ async fn close_extra_connections(peers: Weak<Mutex<HashMap<Key, Slots>>>, key: K
     loop {
         sleep(linger).await;
         let Some(peers) = peers.upgrade() else { return };
-        let mut peers = peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut peers = peers.lock();
         let Some(entry) = peers.get_mut(&key) else { return };
         if entry.last_crowded.elapsed() >= linger {
             entry.has_extra = false;

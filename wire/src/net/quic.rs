@@ -7,11 +7,12 @@
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
 use quinn::crypto::HmacKey;
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{
@@ -155,7 +156,7 @@ pub(crate) struct QuicDialer {
 
 impl QuicDialer {
     fn endpoint(&self, to: SocketAddr, config: &NetConfig) -> io::Result<quinn::Endpoint> {
-        let mut endpoints = self.endpoints.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut endpoints = self.endpoints.lock();
         let (slot, any): (_, SocketAddr) = match to {
             SocketAddr::V4(_) => (&mut endpoints[0], (Ipv4Addr::UNSPECIFIED, 0).into()),
             SocketAddr::V6(_) => (&mut endpoints[1], (Ipv6Addr::UNSPECIFIED, 0).into()),

@@ -3,9 +3,9 @@
 //! A request's header is a [`Protocol::Request`], and a reply's header is a `Result<Protocol::Reply, Status>`. Both
 //! are encoded by the [`codec`]. Payloads pass through unchanged.
 //!
-//! From cluster version [`USER_TURNS`] on, the header of a user's request ends in the uid, as four bytes in
+//! The header of a user's request ends in the uid, as four bytes in
 //! little-endian order. The handler runs for that [`Requester`], and otherwise for the caller's node
-//! (`user_travels_with_a_request_after_the_finalization`).
+//! (`user_travels_with_a_request`).
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -22,7 +22,6 @@ use crate::net::pool::Lane;
 use crate::net::{Arriving, BoxFuture, CutShort, Delivery, Endpoint, Handler, Net, NetError, Peer, Service};
 use crate::status::{Advice, Status};
 use crate::trace;
-use crate::version::USER_TURNS;
 
 /// The requests and replies of one service.
 pub trait Protocol: 'static {
@@ -101,7 +100,8 @@ impl CallError {
     /// service. Check [`CallError::delivery`] before repeating a call that is not idempotent.
     pub fn advice(&self) -> Advice {
         match self {
-            CallError::Net(error) if error.is_transient() => Advice::Retry,
+            // A host of another cluster can have taken the address, which is as if nobody had it.
+            CallError::Net(error) if error.is_transient() || error.is_other_cluster() => Advice::Retry,
             CallError::Net(_) | CallError::Malformed { .. } => Advice::GiveUp,
             CallError::Status(status) => status.advice(),
         }
@@ -122,9 +122,7 @@ impl Net {
         deadline: Instant,
     ) -> Result<(P::Reply, Bytes), CallError> {
         let mut header = codec::encode(request).map_err(|e| malformed("request", &e))?;
-        if let Requester::User(uid) = Requester::current()
-            && self.cluster_version() >= USER_TURNS
-        {
+        if let Requester::User(uid) = Requester::current() {
             header.extend_from_slice(&uid.to_le_bytes());
         }
         let lane = if P::proves_liveness(request) {
@@ -197,7 +195,7 @@ fn decode_request<P: Protocol>(peer: &Peer, header: &[u8]) -> Result<(P::Request
         (version, body) => codec::take_body::<P::Request>(version, body),
     };
     let decoded = decoded.and_then(|(request, rest)| match <[u8; 4]>::try_from(rest) {
-        Ok(uid) if peer.version >= USER_TURNS => Ok((request, Requester::User(u32::from_le_bytes(uid)))),
+        Ok(uid) => Ok((request, Requester::User(u32::from_le_bytes(uid)))),
         _ if rest.is_empty() => Ok((request, Requester::Node(peer.identity.node))),
         _ => Err(CodecError::Trailing(rest.len())),
     });

@@ -42,10 +42,10 @@ fn mangled_messages_are_decoded_or_rejected() {
         BrickRequest::Ping.to_relay(BrickId(4)).unwrap(),
     ];
     let calls = requests.map(|request| BrickCall::new(BrickId(1), MapEpoch(5), request));
-    let mut messages: Vec<Vec<u8>> = calls.iter().map(|call| postcard::to_stdvec(call).unwrap()).collect();
+    let mut messages: Vec<Vec<u8>> = calls.iter().map(|call| postcard::to_vec(call).unwrap()).collect();
     let map = ClusterMap::new(ClusterId([1; 16]), 2);
-    messages.push(postcard::to_stdvec(&Ok::<_, Status>(MetaReply::Cluster(ClusterReply::Map(map)))).unwrap());
-    messages.push(postcard::to_stdvec(&Err::<BrickReply, _>(Status::MapBehind)).unwrap());
+    messages.push(wire::codec::encode(&Ok::<_, Status>(MetaReply::Cluster(ClusterReply::Map(map)))).unwrap());
+    messages.push(postcard::to_vec(&Err::<BrickReply, _>(Status::MapBehind)).unwrap());
     let caller = Identity { cluster: ClusterId([1; 16]), node: NodeId([2; 16]), role: Role::Client };
     let hello = Hello { version: VERSION, service: Service::Brick, caller }.encode();
     messages.push(hello);

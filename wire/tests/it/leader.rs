@@ -88,3 +88,33 @@ async fn long_poll_probes_nobody_and_follows_the_leader() {
         tokio::join!(ask(ClusterRequest::GetMap { after: MapEpoch(1), wait_ms: 30_000 }), others);
     assert_eq!(polled.unwrap_err().status(), Some(Status::NotLeader(Some(NEW))));
 }
+
+#[tokio::test]
+async fn server_of_another_cluster_is_passed_over() {
+    let own = Cluster::new(1);
+    let other = Cluster::new(2);
+    let mut serving = Vec::new();
+    let mut addresses = Vec::new();
+    for cluster in [&other, &own] {
+        let handler = Typed::<MetaProtocol, _>::handler(Arc::new(Server::LeadsFrom(Instant::now())));
+        let listen = "tls://127.0.0.1:0".parse().unwrap();
+        let server =
+            cluster.net(Role::Namespace).serve(&listen, MetaProtocol::SERVICE, handler).await.unwrap();
+        addresses.push(server.endpoint());
+        serving.push(server);
+    }
+    let client = own.net(Role::Client);
+    let request = MetaRequest::Cluster(ClusterRequest::Servers);
+    let call = MetaCall { session: None, seq: CallSeq(0), answered_below: CallSeq(0), request };
+    let ask = async |servers: &NamespaceServers| {
+        servers.request(&client, &call, Bytes::new(), Instant::now() + Duration::from_secs(30)).await
+    };
+
+    let both = NamespaceServers::new(addresses.clone());
+    assert!(NamespaceServers::retry_may_find_leader(&ask(&both).await.unwrap_err()));
+    ask(&both).await.unwrap();
+
+    let error = ask(&NamespaceServers::new(vec![addresses[0]])).await.unwrap_err();
+    assert!(!NamespaceServers::retry_may_find_leader(&error));
+    assert!(error.to_string().contains("another cluster"), "{error}");
+}

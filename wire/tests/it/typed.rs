@@ -9,7 +9,6 @@ use wire::frame::Frame;
 use wire::net::typed::Typed;
 use wire::net::{BoxFuture, CallError, Delivery, NetConfig, Peer, Protocol, Role, Service, TypedHandler};
 use wire::status::{Advice, Status};
-use wire::version::USER_TURNS;
 
 use crate::support::*;
 
@@ -87,7 +86,7 @@ async fn typed_calls_carry_replies_and_statuses() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn user_travels_with_a_request_after_the_finalization() {
+async fn user_travels_with_a_request() {
     for listen in everywhere() {
         let cluster = Cluster::new(1);
         let brick = cluster.net(Role::Brick);
@@ -96,8 +95,6 @@ async fn user_travels_with_a_request_after_the_finalization() {
         let serving = brick.serve(&listen, Service::Brick, handler).await.unwrap();
         let to = serving.endpoint();
         let ask = || client.request::<Sums>(&to, &Request::User, Bytes::new(), deadline());
-        assert_eq!(Requester::User(1000).scope(ask()).await.unwrap().0, 0);
-        client.raise_cluster_version(USER_TURNS);
         assert_eq!(Requester::User(1000).scope(ask()).await.unwrap().0, 1000);
         assert_eq!(ask().await.unwrap().0, 0);
     }

@@ -2,7 +2,7 @@
 
 use wire::frame::Frame;
 use wire::net::{HandshakeRejection, NetConfig, NetError, Role, Service};
-use wire::version::PROTOCOL_VERSION;
+use wire::version::{OLDEST_VERSION as OLD, PROTOCOL_VERSION as NEW};
 
 use crate::support::*;
 
@@ -13,7 +13,7 @@ fn speaking(protocol_version: u16) -> NetConfig {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn programs_agree_on_their_newest_common_version() {
     for listen in everywhere() {
-        for (server, caller) in [(3, 4), (4, 3), (4, 4)] {
+        for (server, caller) in [(OLD, NEW), (NEW, OLD), (NEW, NEW)] {
             let mut pair = pair_with(listen, speaking(server)).await;
             pair.client = pair.cluster.net_with(Role::Client, speaking(caller));
             pair.echo("hello").await;
@@ -29,10 +29,10 @@ async fn raised_cluster_version_ends_old_connections() {
     for listen in everywhere() {
         let mut pair = pair(listen).await;
         pair.echo("new").await;
-        let new = std::mem::replace(&mut pair.client, pair.cluster.net_with(Role::Client, speaking(3)));
+        let new = std::mem::replace(&mut pair.client, pair.cluster.net_with(Role::Client, speaking(OLD)));
         pair.echo("old").await;
 
-        pair.brick.raise_cluster_version(4);
+        pair.brick.raise_cluster_version(NEW);
         let refusal = soon("a refusal", async {
             loop {
                 match pair.call(Frame::new("too late")).await.unwrap_err() {
@@ -41,7 +41,7 @@ async fn raised_cluster_version_ends_old_connections() {
                 }
             }
         });
-        assert_eq!(refusal.await, HandshakeRejection::OtherVersion { theirs: PROTOCOL_VERSION });
+        assert_eq!(refusal.await, HandshakeRejection::OtherVersion { theirs: NEW });
         assert_eq!(pair.watched.begun(), 2);
 
         pair.client = new;
@@ -53,12 +53,12 @@ async fn raised_cluster_version_ends_old_connections() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn server_below_the_cluster_version_counts_as_down() {
     for listen in everywhere() {
-        let mut pair = pair_with(listen, speaking(3)).await;
+        let mut pair = pair_with(listen, speaking(OLD)).await;
         pair.client = pair.cluster.net(Role::Client);
         pair.echo("before").await;
-        pair.client.raise_cluster_version(4);
+        pair.client.raise_cluster_version(NEW);
         let error = pair.call(Frame::new("after")).await.unwrap_err();
         assert!(error.is_transient(), "{error}");
-        assert!(error.to_string().contains("it speaks protocol version 3"), "{error}");
+        assert!(error.to_string().contains(&format!("it speaks protocol version {OLD}")), "{error}");
     }
 }

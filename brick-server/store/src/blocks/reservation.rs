@@ -1,10 +1,11 @@
 //! Blocks that are allocated but not yet in the index.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::Blocks;
 use super::allocator::Run;
-use crate::mutex::lock;
 
 /// The blocks of a disk, shared by a store and its reservations.
 pub type SharedBlocks = Arc<Mutex<Blocks>>;
@@ -36,7 +37,7 @@ impl Reservation {
     /// Leaves the blocks allocated, because the index now points to them.
     pub fn keep(mut self) {
         if !self.runs.is_empty() {
-            lock(&self.blocks).reserved -= self.runs.drain(..).map(|run| run.blocks).sum::<u64>();
+            self.blocks.lock().reserved -= self.runs.drain(..).map(|run| run.blocks).sum::<u64>();
         }
     }
 }
@@ -44,7 +45,7 @@ impl Reservation {
 impl Drop for Reservation {
     fn drop(&mut self) {
         if !self.runs.is_empty() {
-            let mut blocks = lock(&self.blocks);
+            let mut blocks = self.blocks.lock();
             for run in self.runs.drain(..) {
                 blocks.reserved -= run.blocks;
                 blocks.free.release(run);

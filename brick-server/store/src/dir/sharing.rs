@@ -1,10 +1,10 @@
 //! The bricks on one filesystem share its free space. A process counts its own, and the namespace counts the others.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
-use crate::mutex::lock;
+use parking_lot::Mutex;
 
 /// A random text that is the same for all processes and containers of one running kernel.
 const KERNEL_BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
@@ -21,7 +21,7 @@ pub(super) struct Sharing {
 impl Sharing {
     pub(super) fn join(device: u64) -> Sharing {
         static BRICKS: Mutex<Option<HashMap<u64, Arc<AtomicU64>>>> = Mutex::new(None);
-        let count = lock(&BRICKS).get_or_insert_default().entry(device).or_default().clone();
+        let count = BRICKS.lock().get_or_insert_default().entry(device).or_default().clone();
         count.fetch_add(1, Ordering::Relaxed);
         Sharing { count, filesystem: filesystem_id(device) }
     }

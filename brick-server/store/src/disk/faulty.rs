@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use wire::fuzz::Random;
 
 use super::{BLOCK, Disk, ReadPart, Space, WritePart};
@@ -14,7 +15,7 @@ const SECTOR: usize = 512;
 /// same CRC32C.
 pub fn sealed_blocks(random: &mut Random, n: usize) -> Vec<u8> {
     let mut out = random.bytes(n);
-    for block in out.chunks_exact_mut(BLOCK) {
+    for block in out.as_chunks_mut::<BLOCK>().0 {
         let (page, seal) = block.split_at_mut(BLOCK - size_of::<u32>());
         seal.copy_from_slice(&crc32c::crc32c(page).to_le_bytes());
     }
@@ -73,7 +74,7 @@ impl FaultyDisk {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Simulates a power loss: unsynced writes survive in part, sector by sector.

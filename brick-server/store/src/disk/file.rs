@@ -9,17 +9,17 @@ use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
+use parking_lot::{Mutex, RwLock};
 use rustix::fs::{AtFlags, FallocateFlags, OFlags, StatxFlags, fallocate, statvfs, statx};
 
 use super::aligned::{Aligned, is_aligned};
 use super::uring::{Part, Rings};
 use super::watchdog::{PendingIo, Watchdog};
 use super::{BLOCK, Disk, Io, ReadPart, ReadRing, ServiceTime, Space, Transfer, WritePart};
-use crate::mutex::lock;
 
 /// Most bytes of one file: far below the limit of ext4 (16 TiB), and small enough that one
 /// file's extent tree stays shallow.
@@ -226,7 +226,7 @@ impl FileDisk {
                 break;
             }
         }
-        *disk.files.write().unwrap_or_else(PoisonError::into_inner) = files;
+        *disk.files.write() = files;
         Ok(disk)
     }
 
@@ -309,7 +309,7 @@ fn one(pending: &PendingIo, target: &OpenFile, part: &mut Part<'_>) -> io::Resul
 impl Disk for FileDisk {
     fn read(&self, wanted: &mut [ReadPart<'_>]) -> io::Result<()> {
         let pending = self.backend.watchdog.read().measured(wanted.len());
-        let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
+        let files = self.files.read();
         let (mut targets, mut parts) = (Vec::new(), Vec::new());
         for (offset, bytes) in wanted {
             let mut rest = &mut bytes[..];
@@ -338,7 +338,7 @@ impl Disk for FileDisk {
 
     fn locate(&self, parts: &[(u64, Range<usize>)]) -> Option<Vec<Transfer>> {
         // The disk grows under this lock.
-        let files = self.files.try_read().ok()?;
+        let files = self.files.try_read()?;
         let mut transfers = Vec::with_capacity(parts.len());
         for (position, whole) in parts {
             for (target, offset, part) in self.split(&files, *position, whole.len()).ok()? {
@@ -353,7 +353,7 @@ impl Disk for FileDisk {
         // The page cache takes a buffered write at once.
         let pending =
             self.backend.watchdog.write().measured(if self.backend.direct { given.len() } else { 0 });
-        let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
+        let files = self.files.read();
         let (mut targets, mut parts) = (Vec::new(), Vec::new());
         let mut written = WrittenFiles(Vec::new());
         for (offset, bytes) in given {
@@ -372,8 +372,8 @@ impl Disk for FileDisk {
     }
 
     fn sync(&self) -> io::Result<()> {
-        let _alone = lock(&self.syncing);
-        let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
+        let _alone = self.syncing.lock();
+        let files = self.files.read();
         // Each call sends the disk a cache flush, even for a clean file.
         for target in files.iter().filter(|target| target.is_dirty.swap(false, Ordering::AcqRel)) {
             let _pending = self.backend.watchdog.write().measured(1);
@@ -384,7 +384,7 @@ impl Disk for FileDisk {
 
     fn allocate(&self, len: u64) -> io::Result<()> {
         let _pending = self.backend.watchdog.write();
-        let mut files = self.files.write().unwrap_or_else(PoisonError::into_inner);
+        let mut files = self.files.write();
         loop {
             let have: u64 = files.iter().map(|target| target.len).sum();
             if have >= len {
@@ -417,7 +417,7 @@ impl Disk for FileDisk {
     }
 
     fn len(&self) -> u64 {
-        self.files.read().unwrap_or_else(PoisonError::into_inner).iter().map(|target| target.len).sum()
+        self.files.read().iter().map(|target| target.len).sum()
     }
 
     fn align(&self) -> usize {
@@ -479,7 +479,7 @@ mod tests {
             assert_eq!(read, data);
             let mut memory = Aligned::zeros(50 * BLOCK);
             let places = (2u64 << 20..).step_by(8192);
-            let mut parts: Vec<_> = places.zip(memory.chunks_exact_mut(BLOCK)).collect();
+            let mut parts: Vec<_> = places.zip(memory.chunks_mut(BLOCK)).collect();
             disk.read(&mut parts).unwrap();
             assert_eq!(*memory, data[..50 * BLOCK]);
             assert!(disk.read(&mut [(5 << 19, &mut [0; 512])]).is_err());

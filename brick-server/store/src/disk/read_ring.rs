@@ -14,9 +14,10 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use io_uring::{IoUring, opcode, types};
+use parking_lot::Mutex;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::oneshot;
@@ -25,7 +26,6 @@ use tokio::task::AbortHandle;
 use super::aligned::Aligned;
 use super::uring::submit_and_wait;
 use super::watchdog::{PendingIo, Watchdog};
-use crate::mutex::lock;
 
 /// The most transfers in flight. A fragmented read has several.
 const DEPTH: u32 = 1024;
@@ -139,7 +139,7 @@ impl ReadRing {
 
     /// The transfers that the kernel has, or whose completions are not collected yet.
     pub fn in_flight(&self) -> usize {
-        lock(&self.state).transfers
+        self.state.lock().transfers
     }
 
     /// Fills ranges of a buffer. Returns `None` if the ring is full, or if a transfer fails or is short.
@@ -149,7 +149,7 @@ impl ReadRing {
         }
         let (done, filled) = oneshot::channel();
         {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             if state.transfers + transfers.len() > DEPTH as usize {
                 return None;
             }
@@ -165,7 +165,7 @@ impl ReadRing {
 async fn collect(state: Arc<Mutex<State>>, readiness: AsyncFd<OwnedFd>) {
     while let Ok(mut ready) = readiness.readable().await {
         ready.clear_ready();
-        let finished = lock(&state).take_finished();
+        let finished = state.lock().take_finished();
         for read in finished.into_iter().filter(|read| read.missing == 0) {
             // The caller may have gone.
             let _ = read.done.send(read.buffer);
@@ -220,9 +220,9 @@ mod tests {
     async fn abandoned_read_keeps_its_buffer() {
         let Some((ring, pipe, mut writer)) = ring_and_pipe() else { return };
         drop(submitted(&ring, &pipe, 1));
-        assert_eq!(lock(&ring.state).reads.len(), 1);
+        assert_eq!(ring.state.lock().reads.len(), 1);
         writer.write_all(&[7]).unwrap();
-        while !lock(&ring.state).reads.is_empty() {
+        while !ring.state.lock().reads.is_empty() {
             tokio::task::yield_now().await;
         }
     }

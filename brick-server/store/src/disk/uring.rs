@@ -9,9 +9,9 @@
 
 use std::io;
 use std::os::fd::RawFd;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use io_uring::{IoUring, Probe, opcode, types};
+use parking_lot::{Mutex, MutexGuard};
 
 /// The most operations in flight on one ring.
 const ENTRIES: u32 = 128;
@@ -55,7 +55,7 @@ impl Rings {
     }
 
     fn idle(&self) -> MutexGuard<'_, Vec<IoUring>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+        self.idle.lock()
     }
 
     /// Runs all parts in any order, and calls `on_progress` whenever some complete. Returns the short transfers, each

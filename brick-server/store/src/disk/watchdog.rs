@@ -10,11 +10,12 @@
 //!    time (`concurrent_requests_share_the_busy_time`).
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
+
 use super::ServiceTime;
-use crate::mutex::lock;
 
 #[derive(Debug, Clone, Copy)]
 enum Kind {
@@ -121,7 +122,7 @@ impl Watchdog {
 
     /// The totals of the measured requests.
     pub fn service_time(&self) -> ServiceTime {
-        lock(&self.0.meter).total
+        self.0.meter.lock().total
     }
 
     /// How long the disk has been stalled.
@@ -147,7 +148,7 @@ impl PendingIo {
     #[must_use]
     pub fn measured(mut self, requests: usize) -> PendingIo {
         if requests > 0 {
-            lock(&self.calls.meter).begin(Instant::now());
+            self.calls.meter.lock().begin(Instant::now());
         }
         self.requests = requests as u64;
         self
@@ -162,7 +163,7 @@ impl PendingIo {
 impl Drop for PendingIo {
     fn drop(&mut self) {
         if self.requests > 0 {
-            lock(&self.calls.meter).end(self.requests, Instant::now());
+            self.calls.meter.lock().end(self.requests, Instant::now());
         }
         self.mark_progress();
         self.calls.kinds[self.kind as usize].pending.fetch_sub(1, Ordering::AcqRel);

@@ -20,13 +20,59 @@ use crate::disk::{BLOCK, Disk, ServiceTime};
 use crate::index::Index;
 use crate::index::pieces::PieceDigest;
 use crate::index::record::{GROUP_BLOCKS, Header};
-use crate::mutex::lock;
 use crate::{
     ChunkStore, Cover, Lookup, PathRewrite, PlannedRead, Prepared, Pressure, ReadBytes, ReadRing, Staged,
     StoreCounters, StoreError, TRUNCATION_STEP, Truncated, Usage, checksum,
 };
 
 const BLOCK_U32: u32 = BLOCK as u32;
+
+impl<D: Disk, I: Index> Engine<D, I> {
+    /// Shortens a chunk. `last_block` gives the block in which it then ends, or `None` if that is lost.
+    fn shorten(
+        &self,
+        key: ChunkKey,
+        len: u32,
+        last_block: impl FnOnce(ChunkVersion) -> Result<Option<Aligned>, StoreError>,
+    ) -> Result<Option<Truncated>, StoreError> {
+        self.check()?;
+        let _exclusive = self.write_lock(key);
+        let Some(before) = self.header_of(key)?.filter(|h| h.len > len) else { return Ok(None) };
+        let mut blocks = Blocks::default();
+        let mut reservation = None;
+        let kept = len.div_ceil(BLOCK_U32);
+        let inside = len % BLOCK_U32;
+        if inside > 0 && self.slots(key, kept - 1, kept - 1)?.first().is_some_and(Option::is_some) {
+            let found = last_block(before.version)?;
+            let is_lost = found.is_none();
+            let mut bytes = found.unwrap_or_else(|| Aligned::zeros(BLOCK));
+            bytes[inside as usize..].fill(0);
+            reservation = Some(self.place_block(kept - 1, bytes, Need::Shrink, &mut blocks)?);
+            if is_lost && let Some((_, Some(slot))) = blocks.slots.last_mut() {
+                // Every read of the block fails, and all replicas that have lost it get the same digest.
+                slot.checksum = !slot.checksum;
+            }
+        }
+        for (number, group) in self.groups_of(key)? {
+            let slots = (number * GROUP_BLOCKS..).zip(group.slots);
+            let gone = slots.filter(|(block, slot)| *block >= kept && slot.is_some());
+            blocks.slots.extend(gone.map(|(block, _)| (block, None)));
+            let mask = group.mask & bits_in(number, &(0..kept));
+            blocks.mask.extend((mask != group.mask).then_some((number, mask)));
+        }
+        let header = Header {
+            version: ChunkVersion(before.version.0 + TRUNCATION_STEP),
+            len,
+            delta_blocks: 0,
+            ..before
+        };
+        let after = self.edit(key, header, blocks, false)?;
+        if let Some(reservation) = reservation {
+            reservation.keep();
+        }
+        Ok(Some(Truncated { before, freed_blocks: before.blocks - after.blocks }))
+    }
+}
 
 impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
     fn chunk(&self, key: ChunkKey) -> Result<Option<Header>, StoreError> {
@@ -152,36 +198,21 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
     }
 
     fn truncate(&self, key: ChunkKey, len: u32) -> Result<Option<Truncated>, StoreError> {
-        self.check()?;
-        let _exclusive = self.write_lock(key);
-        let Some(before) = self.header_of(key)?.filter(|h| h.len > len) else { return Ok(None) };
-        let mut blocks = Blocks::default();
-        let mut reservation = None;
-        let kept = len.div_ceil(BLOCK_U32);
-        let inside = len % BLOCK_U32;
-        if inside > 0 && self.slots(key, kept - 1, kept - 1)?.first().is_some_and(Option::is_some) {
-            let mut bytes = self.block_or_zeros(key, before.version, kept - 1)?;
-            bytes[inside as usize..].fill(0);
-            reservation = Some(self.place_block(kept - 1, bytes, Need::Shrink, &mut blocks)?);
-        }
-        for (number, group) in self.groups_of(key)? {
-            let slots = (number * GROUP_BLOCKS..).zip(group.slots);
-            let gone = slots.filter(|(block, slot)| *block >= kept && slot.is_some());
-            blocks.slots.extend(gone.map(|(block, _)| (block, None)));
-            let mask = group.mask & bits_in(number, &(0..kept));
-            blocks.mask.extend((mask != group.mask).then_some((number, mask)));
-        }
-        let header = Header {
-            version: ChunkVersion(before.version.0 + TRUNCATION_STEP),
-            len,
-            delta_blocks: 0,
-            ..before
+        self.shorten(key, len, |version| self.block_or_zeros(key, version, len / BLOCK_U32).map(Some))
+    }
+
+    fn truncate_corrupt(
+        &self,
+        key: ChunkKey,
+        len: u32,
+        kept: Option<&[u8]>,
+    ) -> Result<Option<Truncated>, StoreError> {
+        let padded = |kept: &[u8]| {
+            let mut block = Aligned::zeros(BLOCK);
+            block.iter_mut().zip(kept).for_each(|(to, from)| *to = *from);
+            block
         };
-        let after = self.edit(key, header, blocks, false)?;
-        if let Some(reservation) = reservation {
-            reservation.keep();
-        }
-        Ok(Some(Truncated { before, freed_blocks: before.blocks - after.blocks }))
+        self.shorten(key, len, |_| Ok(kept.map(padded)))
     }
 
     fn repair(
@@ -246,7 +277,7 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
         self.check()?;
         let _shared = self.read_lock(key);
         let slots = self.all_slots(key)?;
-        let blocks = lock(&self.blocks);
+        let blocks = self.blocks.lock();
         Ok(slots
             .iter()
             .filter(|(_, slot)| blocks.is_shared(slot.position))

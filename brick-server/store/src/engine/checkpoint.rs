@@ -13,7 +13,6 @@ use crate::StoreError;
 use crate::counters::add;
 use crate::disk::Disk;
 use crate::index::{Index, IndexError};
-use crate::mutex::lock;
 use crate::owners::{self, Owner};
 
 /// The most owners that wait in memory for the owner table. They stand for 256 MiB of data.
@@ -49,7 +48,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
 
     /// Writes back (rule 3), unless the journal has no new record.
     pub(super) fn write_back_if_dirty(&self) -> Result<(), StoreError> {
-        let mut journal = lock(&self.journal);
+        let mut journal = self.journal.lock();
         self.check()?;
         if journal.written_back == journal.log.last() { Ok(()) } else { self.write_back_all(&mut journal) }
     }
@@ -96,7 +95,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
     /// Writes the pending owners to the owner table, if there are more than `many`.
     pub(super) fn write_owners(&self, many: usize) -> Result<(), StoreError> {
         let pending_owners = {
-            let mut pending_owners = lock(&self.pending_owners);
+            let mut pending_owners = self.pending_owners.lock();
             if pending_owners.len() <= many {
                 return Ok(());
             }

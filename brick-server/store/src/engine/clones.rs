@@ -18,7 +18,6 @@ use crate::disk::Disk;
 use crate::index::Index;
 use crate::index::pieces::PIECE_BYTES;
 use crate::index::record::{GROUP_BLOCKS, Group, Header, Slot, digest_of};
-use crate::mutex::lock;
 use crate::owners::Owner;
 
 /// The engine's content of a [`crate::Prepared`] for a clone or a merge.
@@ -129,14 +128,14 @@ impl<D: Disk, I: Index> Engine<D, I> {
     fn share(&self, gained: &[(u32, Slot)]) {
         let mut runs = Vec::new();
         gained.iter().for_each(|(_, slot)| push_block(&mut runs, slot.position));
-        let mut owners = lock(&self.blocks);
+        let mut owners = self.blocks.lock();
         runs.into_iter().for_each(|run| owners.share(run));
     }
 
     /// Enters a chunk into the owner table for these blocks.
     fn set_owner(&self, key: ChunkKey, header: &Header, gained: &[(u32, Slot)]) {
         let (version, len) = (header.version.0, header.len);
-        lock(&self.pending_owners).extend(gained.iter().map(|&(block, Slot { position, checksum })| {
+        self.pending_owners.lock().extend(gained.iter().map(|&(block, Slot { position, checksum })| {
             (position, Owner { key, block: block as u16, version, len, checksum })
         }));
     }

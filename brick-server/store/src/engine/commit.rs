@@ -25,7 +25,6 @@ use crate::index::record::GROUP_BLOCKS;
 use crate::index::{Index, IndexChange};
 use crate::journal::log::Appended;
 use crate::journal::record::{DATA_BYTES, push_change, push_data};
-use crate::mutex::lock;
 use crate::owners::Owner;
 use crate::{Pressure, StoreError};
 
@@ -43,22 +42,22 @@ struct Part {
 impl<D: Disk, I: Index> Engine<D, I> {
     /// Makes the overlay durable.
     pub(super) fn commit_all(&self) -> Result<(), StoreError> {
-        let mut journal = lock(&self.journal);
+        let mut journal = self.journal.lock();
         self.check()?;
         self.hints.sync().map_err(|e| self.disk_failed("flushing the file paths", &e))?;
         // A generation that could not be made durable last time goes first.
-        let rounds = if lock(&self.overlay).frozen.is_some() { 2 } else { 1 };
+        let rounds = if self.overlay.lock().frozen.is_some() { 2 } else { 1 };
         for _ in 0..rounds {
-            let Some(generation) = lock(&self.overlay).freeze() else { return Ok(()) };
+            let Some(generation) = self.overlay.lock().freeze() else { return Ok(()) };
             // This comes before the logging, so that a checkpoint in the middle of it includes these owners. Salvage
             // ignores an owner whose block fails its checksum.
             self.collect_new_owners(&generation);
             self.log_generation(&mut journal, &generation)?;
-            lock(&self.overlay).frozen = None;
+            self.overlay.lock().frozen = None;
             self.release(&generation);
             add(&self.counters.commits, 1);
         }
-        if lock(&self.deferred).journalled_bytes() > self.limits.deferred_bytes {
+        if self.deferred.lock().journalled_bytes() > self.limits.deferred_bytes {
             self.write_deferred()?;
         }
         if self.index.has_grown(self.limits.write_buffer_bytes) {
@@ -73,7 +72,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         generation: &Arc<Generation>,
     ) -> Result<(), StoreError> {
         let open: Vec<(u64, Bytes)> = {
-            let deferred = lock(&self.deferred);
+            let deferred = self.deferred.lock();
             generation.fresh.keys().filter_map(|&p| Some((p, deferred.get_unstable(p)?))).collect()
         };
         if !open.is_empty() {
@@ -85,7 +84,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
             self.write_sorted(&open)?;
             add(&self.counters.flushes, 1);
             self.disk.sync().map_err(|e| self.fail(format!("flushing: {e}")))?;
-            let mut deferred = lock(&self.deferred);
+            let mut deferred = self.deferred.lock();
             open.iter().for_each(|(position, _)| deferred.forget(*position));
         }
         let most = journal.log.most_bytes() / 4;
@@ -134,7 +133,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
                 Appended::Full => self.checkpoint(journal)?,
             }
         };
-        lock(&self.deferred).mark_journalled(part.data.iter().copied());
+        self.deferred.lock().mark_journalled(part.data.iter().copied());
         self.index.note(&part.changes, seq);
         Ok(())
     }
@@ -144,7 +143,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         // One copy, into memory that O_DIRECT takes, two megabytes at a time.
         for batch in blocks.chunks(2 * WRITE_BYTES / BLOCK) {
             let mut memory = Aligned::any(batch.len() * BLOCK);
-            for ((_, bytes), place) in batch.iter().zip(memory.chunks_exact_mut(BLOCK)) {
+            for ((_, bytes), place) in batch.iter().zip(memory.as_chunks_mut::<BLOCK>().0) {
                 place.copy_from_slice(bytes);
             }
             let mut parts: Vec<WritePart<'_>> = Vec::new();
@@ -163,17 +162,17 @@ impl<D: Disk, I: Index> Engine<D, I> {
 
     /// Writes the blocks that are only in the journal to the data files.
     pub(super) fn write_deferred(&self) -> Result<(), StoreError> {
-        let journalled: BTreeMap<u64, Bytes> = lock(&self.deferred).journalled();
+        let journalled: BTreeMap<u64, Bytes> = self.deferred.lock().journalled();
         let blocks: Vec<(u64, Bytes)> = journalled.into_iter().collect();
         self.write_sorted(&blocks)?;
-        let mut deferred = lock(&self.deferred);
+        let mut deferred = self.deferred.lock();
         blocks.iter().for_each(|(position, _)| deferred.forget(*position));
         Ok(())
     }
 
     /// Collects the owners of a generation's new blocks.
     fn collect_new_owners(&self, generation: &Generation) {
-        let mut pending_owners = lock(&self.pending_owners);
+        let mut pending_owners = self.pending_owners.lock();
         for (&position, &(key, block)) in &generation.fresh {
             let Some(chunk) = generation.get(key) else { continue };
             let slot =
@@ -188,8 +187,8 @@ impl<D: Disk, I: Index> Engine<D, I> {
     }
 
     fn release(&self, generation: &Generation) {
-        let mut deferred = lock(&self.deferred);
-        let mut blocks = lock(&self.blocks);
+        let mut deferred = self.deferred.lock();
+        let mut blocks = self.blocks.lock();
         for run in &generation.freed {
             blocks.release(*run, &mut |block| self.forget_freed(&mut deferred, block));
         }
@@ -197,10 +196,10 @@ impl<D: Disk, I: Index> Engine<D, I> {
 
     pub(super) fn pressure_now(&self) -> Pressure {
         let (entries, bytes) = {
-            let overlay = lock(&self.overlay);
+            let overlay = self.overlay.lock();
             (overlay.entries(), overlay.written_bytes())
         };
-        let deferred = lock(&self.deferred).unstable_bytes();
+        let deferred = self.deferred.lock().unstable_bytes();
         let Some(more) = [
             entries as u64 * 4 / self.limits.overlay_entries.max(1) as u64,
             bytes * 4 / self.limits.overlay_bytes.max(1),

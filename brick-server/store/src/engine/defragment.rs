@@ -13,7 +13,6 @@ use crate::disk::aligned::Aligned;
 use crate::disk::{BLOCK, Disk};
 use crate::index::Index;
 use crate::index::record::Slot;
-use crate::mutex::lock;
 
 /// The blocks that are moved at a time.
 const WINDOW_BLOCKS: u32 = MAX_IO_BYTES / BLOCK_BYTES;
@@ -32,7 +31,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
     /// Whether the blocks are scattered. A shared block stays, because a copy of it would take space.
     fn is_worth_moving(&self, window: &[(u32, Slot)]) -> bool {
         let runs = window.chunk_by(|(_, a), (_, b)| a.position + 1 == b.position).count();
-        let blocks = lock(&self.blocks);
+        let blocks = self.blocks.lock();
         runs > MAX_RUNS && !window.iter().any(|(_, slot)| blocks.is_shared(slot.position))
     }
 

@@ -6,10 +6,9 @@
 //!
 //! 1. A caller returns only after a commit that began after its call (`commit_covers_all_earlier_callers`).
 
-use std::sync::{Condvar, Mutex, PoisonError};
+use parking_lot::{Condvar, Mutex};
 
 use crate::StoreError;
-use crate::mutex::lock;
 
 #[derive(Debug)]
 struct State {
@@ -39,10 +38,10 @@ impl GroupCommit {
     /// # Errors
     /// The error of that run.
     pub fn run(&self, work: impl FnOnce() -> Result<(), StoreError>) -> Result<(), StoreError> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let wanted = state.begun + 1;
         while state.running && state.done < wanted {
-            state = self.ended.wait(state).unwrap_or_else(PoisonError::into_inner);
+            self.ended.wait(&mut state);
         }
         if state.done >= wanted {
             return state.result.clone();
@@ -67,7 +66,7 @@ struct Ended<'a> {
 
 impl Drop for Ended<'_> {
     fn drop(&mut self) {
-        let mut state = lock(&self.group_commit.state);
+        let mut state = self.group_commit.state.lock();
         state.running = false;
         state.done = self.mine;
         state.result = self.result.clone();

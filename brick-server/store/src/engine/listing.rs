@@ -8,7 +8,6 @@ use crate::StoreError;
 use crate::disk::Disk;
 use crate::index::Index;
 use crate::index::record::Header;
-use crate::mutex::lock;
 
 impl<D: Disk, I: Index> Engine<D, I> {
     /// See [`crate::ChunkStore::list`].
@@ -23,7 +22,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         let mut after = after;
         loop {
             // Read the overlay first: an entry that leaves it in between is then found in the index.
-            let (mut page, overlay_ends) = lock(&self.overlay).page(after, max);
+            let (mut page, overlay_ends) = self.overlay.lock().page(after, max);
             let stored = self.index.headers(chain, after, max).map_err(|e| self.index_failed(e))?;
             let index_ends = (stored.len() == max).then(|| stored.last().map(|(key, _)| *key)).flatten();
             let horizon = overlay_ends.into_iter().chain(index_ends).min();

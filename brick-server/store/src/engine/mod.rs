@@ -27,8 +27,9 @@ mod verify;
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, OnceLock};
 
+use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use wire::chunk::ChunkKey;
 use wire::high_water::HighWaterMark;
 use wire::id::ChunkVersion;
@@ -44,7 +45,6 @@ use crate::index::{Index, IndexError};
 use crate::journal::log::Log;
 use crate::journal::spill::SpillFiles;
 use crate::journal::write_buffer::WriteBuffer;
-use crate::mutex::lock;
 use crate::state::path_hints::PathHints;
 use crate::{StoreError, checksum};
 use checkpoint::PendingOwners;
@@ -212,7 +212,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
     }
 
     fn read_lock(&self, key: ChunkKey) -> RwLockReadGuard<'_, ()> {
-        self.stripes[Self::stripe_of(key)].lock.read().unwrap_or_else(PoisonError::into_inner)
+        self.stripes[Self::stripe_of(key)].lock.read()
     }
 
     fn write_lock(&self, key: ChunkKey) -> RwLockWriteGuard<'_, ()> {
@@ -221,11 +221,11 @@ impl<D: Disk, I: Index> Engine<D, I> {
 
     /// For a caller that changes nothing.
     fn try_write_lock(&self, key: ChunkKey) -> Option<RwLockWriteGuard<'_, ()>> {
-        self.stripes[Self::stripe_of(key)].lock.try_write().ok()
+        self.stripes[Self::stripe_of(key)].lock.try_write()
     }
 
     fn lock_stripe(&self, number: usize) -> RwLockWriteGuard<'_, ()> {
-        let exclusive = self.stripes[number].lock.write().unwrap_or_else(PoisonError::into_inner);
+        let exclusive = self.stripes[number].lock.write();
         self.stripes[number].changes.fetch_add(1, Ordering::SeqCst);
         exclusive
     }
@@ -256,7 +256,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
     // Index lookups through the overlay. The caller holds the chunk's stripe.
 
     fn header_of(&self, key: ChunkKey) -> Result<Option<Header>, StoreError> {
-        if let Some(known) = lock(&self.overlay).header(key) {
+        if let Some(known) = self.overlay.lock().header(key) {
             return Ok(known);
         }
         // The stripe keeps the chunk from changing in between, and a generation leaves the overlay only after it is in
@@ -265,7 +265,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
     }
 
     fn group_of(&self, key: ChunkKey, number: u32) -> Result<Group, StoreError> {
-        if let Some(group) = lock(&self.overlay).group(key, number) {
+        if let Some(group) = self.overlay.lock().group(key, number) {
             return Ok(group);
         }
         Ok(self.index.group(key, number).map_err(|e| self.index_failed(e))?.unwrap_or_default())
@@ -278,7 +278,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
 
     /// The chunk's non-empty groups, in order.
     fn groups_of(&self, key: ChunkKey) -> Result<Vec<(u32, Group)>, StoreError> {
-        let (mut known, below) = lock(&self.overlay).groups(key);
+        let (mut known, below) = self.overlay.lock().groups(key);
         if below {
             let stored = self.index.groups(key).map_err(|e| self.index_failed(e))?;
             if known.is_empty() {
@@ -307,7 +307,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
     fn fill_from_memory(&self, slots: &[Option<Slot>], into: &mut [u8]) -> Vec<(u64, Range<usize>)> {
         // Check the deferred blocks before the disk, because a block moves from there to the disk.
         let deferred: Vec<_> = {
-            let deferred = lock(&self.deferred);
+            let deferred = self.deferred.lock();
             let of = |slot: &Option<Slot>| slot.and_then(|slot| deferred.get(slot.position));
             if deferred.is_empty() { Vec::new() } else { slots.iter().map(of).collect() }
         };
@@ -351,7 +351,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
     /// The indices of the slots whose blocks fail their checksum. These leave the read cache, which would hide them.
     fn corrupt_slots(&self, slots: &[Option<Slot>], blocks: &[u8]) -> Vec<usize> {
         let mut corrupt = Vec::new();
-        for (at, (slot, bytes)) in slots.iter().zip(blocks.chunks_exact(BLOCK)).enumerate() {
+        for (at, (slot, bytes)) in slots.iter().zip(blocks.as_chunks::<BLOCK>().0).enumerate() {
             if let Some(slot) = slot.filter(|slot| slot.checksum != checksum::of(bytes)) {
                 self.cache.forget(slot.position);
                 corrupt.push(at);

@@ -1,10 +1,11 @@
 //! Recovery: replays the journal into the write buffer, and rebuilds the state in memory.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use wire::chunk::ChunkKey;
 
 use super::checkpoint::{MAX_PENDING_OWNERS, PendingOwners};

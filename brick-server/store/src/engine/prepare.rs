@@ -17,7 +17,6 @@ use crate::disk::aligned::Aligned;
 use crate::disk::{BLOCK, Disk, WritePart};
 use crate::index::Index;
 use crate::index::record::Slot;
-use crate::mutex::lock;
 use crate::{Prepared, StoreError, checksum, is_clone_range};
 
 const BLOCK_U32: u32 = BLOCK as u32;
@@ -122,7 +121,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
     /// Whether each of these blocks is allocated and unshared, so that overwriting it frees a block.
     fn owns_all(&self, key: ChunkKey, first: u32, last: u32) -> Result<bool, StoreError> {
         let slots = self.slots(key, first, last)?;
-        let blocks = lock(&self.blocks);
+        let blocks = self.blocks.lock();
         Ok(slots.iter().all(|slot| slot.is_some_and(|slot| !blocks.is_shared(slot.position))))
     }
 
@@ -137,7 +136,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         blocks: &mut Blocks,
     ) -> Result<(), StoreError> {
         let positions = runs.iter().flat_map(|run| run.start..run.start + run.blocks);
-        for ((block, position), bytes) in (first..).zip(positions).zip(bytes.chunks_exact(BLOCK)) {
+        for ((block, position), bytes) in (first..).zip(positions).zip(bytes.as_chunks::<BLOCK>().0) {
             blocks.slots.push((block, Some(Slot { position, checksum: checksum::of(bytes) })));
         }
         blocks.written_bytes += bytes.len() as u64;

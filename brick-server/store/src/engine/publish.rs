@@ -13,7 +13,6 @@ use crate::blocks::reservation::push_block;
 use crate::disk::Disk;
 use crate::index::Index;
 use crate::index::record::{GROUP_BLOCKS, Group, Header, Slot, digest_of};
-use crate::mutex::lock;
 
 /// The new blocks of a write.
 #[derive(Debug, Default)]
@@ -86,8 +85,8 @@ impl<D: Disk, I: Index> Engine<D, I> {
 
     /// Removes one owner from these positions. A block that nothing durable points to becomes free at once.
     fn release_blocks(&self, active: &mut Generation, left: impl IntoIterator<Item = u64>) {
-        let mut deferred = lock(&self.deferred);
-        let mut blocks = lock(&self.blocks);
+        let mut deferred = self.deferred.lock();
+        let mut blocks = self.blocks.lock();
         for position in left {
             if active.fresh.contains_key(&position) && !blocks.is_shared(position) {
                 active.fresh.remove(&position);
@@ -102,7 +101,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
 
     /// Enters the blocks of a change into the active generation.
     fn add_blocks(&self, active: &mut Generation, key: ChunkKey, blocks: Blocks) {
-        let mut deferred = lock(&self.deferred);
+        let mut deferred = self.deferred.lock();
         for (position, bytes) in blocks.deferred {
             deferred.insert(position, bytes);
         }
@@ -126,7 +125,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         if blocks.slots.is_empty() {
             header.delta_blocks = delta;
         }
-        let mut overlay = lock(&self.overlay);
+        let mut overlay = self.overlay.lock();
         overlay.active.put(key, Some(header), false, edited.groups);
         self.add_blocks(&mut overlay.active, key, blocks);
         self.release_blocks(&mut overlay.active, edited.left);
@@ -145,7 +144,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         released: Vec<u64>,
         new: bool,
     ) {
-        let mut overlay = lock(&self.overlay);
+        let mut overlay = self.overlay.lock();
         overlay.active.put(key, Some(header), false, groups);
         self.release_blocks(&mut overlay.active, released);
         if new {
@@ -156,7 +155,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
     /// Removes a chunk that exists.
     pub(super) fn remove_chunk(&self, key: ChunkKey) -> Result<(), StoreError> {
         let slots = self.all_slots(key)?;
-        let mut overlay = lock(&self.overlay);
+        let mut overlay = self.overlay.lock();
         overlay.active.put(key, None, true, []);
         self.release_blocks(&mut overlay.active, slots.into_iter().map(|(_, slot)| slot.position));
         self.chunks.fetch_sub(1, Ordering::Relaxed);
@@ -194,7 +193,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
                 groups.push((number, group));
             }
         }
-        lock(&self.overlay).active.put(key, Some(header), false, groups);
+        self.overlay.lock().active.put(key, Some(header), false, groups);
         Ok(())
     }
 }

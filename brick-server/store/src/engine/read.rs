@@ -25,7 +25,6 @@ use crate::disk::gather::Piece;
 use crate::disk::{BLOCK, Disk};
 use crate::index::record::{Group, Header, Slot};
 use crate::index::{Index, IndexChange};
-use crate::mutex::lock;
 use crate::{Cover, ReadBytes, StoreError};
 
 const BLOCK_U32: u32 = BLOCK as u32;
@@ -181,7 +180,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         self.check().ok()?;
         let stripe = Self::stripe_of(key);
         let _shared = match how {
-            Lookup::InMemory => self.stripes[stripe].lock.try_read().ok()?,
+            Lookup::InMemory => self.stripes[stripe].lock.try_read()?,
             Lookup::Blocking => self.read_lock(key),
         };
         let changes = self.stripes[stripe].changes.load(Ordering::SeqCst);
@@ -206,7 +205,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
     pub(super) fn finish(&self, read: PlannedRead) -> Option<ReadBytes> {
         let Plan { span, slots, missed, stripe, changes } = *read.plan.downcast().ok()?;
         self.check().ok()?;
-        let _shared = self.stripes[stripe].lock.try_read().ok()?;
+        let _shared = self.stripes[stripe].lock.try_read()?;
         let is_unchanged = self.stripes[stripe].changes.load(Ordering::SeqCst) == changes;
         let is_intact = is_unchanged && self.verify_and_cache(&slots, &missed, &read.buffer).is_empty();
         is_intact.then(|| span.cut_from(read.buffer))
@@ -214,7 +213,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
 
     /// [`crate::ChunkStore::cover`], or `None` if that would block.
     pub(super) fn cached_cover(&self, key: ChunkKey, blocks: Range<u32>) -> Option<Vec<Cover>> {
-        let _shared = self.stripes[Self::stripe_of(key)].lock.try_read().ok()?;
+        let _shared = self.stripes[Self::stripe_of(key)].lock.try_read()?;
         // A small read passes most layers. Their headers would double its lookups.
         let groups = groups_with(&blocks);
         let is_clear = |group: Group| group.covered() & bits_in(groups.start, &blocks) == 0;
@@ -226,7 +225,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
 
     /// [`Engine::header_of`], or `None` if that needs the disk.
     fn cached_header(&self, key: ChunkKey) -> Option<Option<Header>> {
-        let known = lock(&self.overlay).header(key);
+        let known = self.overlay.lock().header(key);
         known.or_else(|| match self.index.cached(key, None)? {
             IndexChange::Header(_, header) => Some(header),
             _ => None,
@@ -235,7 +234,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
 
     /// [`Engine::group_of`], or `None` if that needs the disk.
     fn cached_group(&self, key: ChunkKey, number: u32) -> Option<Group> {
-        let known = lock(&self.overlay).group(key, number);
+        let known = self.overlay.lock().group(key, number);
         known.or_else(|| match self.index.cached(key, Some(number))? {
             IndexChange::Group(_, _, group) => Some(group),
             _ => None,

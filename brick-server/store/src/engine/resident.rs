@@ -8,7 +8,6 @@ use super::Engine;
 use crate::disk::{BLOCK, Disk};
 use crate::index::Index;
 use crate::index::record::GROUP_BLOCKS;
-use crate::mutex::lock;
 
 const BLOCK_U32: u32 = BLOCK as u32;
 
@@ -22,9 +21,9 @@ impl<D: Disk, I: Index> Engine<D, I> {
         // A reader holds the stripe while it waits for the disk.
         let Some(_exclusive) = self.try_write_lock(key) else { return false };
         let (first, last) = (bytes.start / BLOCK_U32, (bytes.end - 1) / BLOCK_U32);
-        let has_header = lock(&self.overlay).header(key).is_some();
+        let has_header = self.overlay.lock().header(key).is_some();
         let has_group = |number| {
-            let is_dirty = lock(&self.overlay).group(key, number).is_some();
+            let is_dirty = self.overlay.lock().group(key, number).is_some();
             is_dirty || self.index.is_cached(key, Some(number))
         };
         // A write that covers a block in part reads the rest.
@@ -38,6 +37,6 @@ impl<D: Disk, I: Index> Engine<D, I> {
     /// Whether a block is a hole, or its bytes are in memory.
     fn has_block(&self, key: ChunkKey, block: u32) -> bool {
         let Ok(slots) = self.slots(key, block, block) else { return false };
-        slots.into_iter().flatten().all(|slot| lock(&self.deferred).get(slot.position).is_some())
+        slots.into_iter().flatten().all(|slot| self.deferred.lock().get(slot.position).is_some())
     }
 }

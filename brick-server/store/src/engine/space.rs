@@ -14,7 +14,6 @@ use crate::blocks::allocator::Allocator;
 use crate::blocks::reservation::Reservation;
 use crate::disk::{BLOCK, Disk, is_full};
 use crate::index::Index;
-use crate::mutex::lock;
 use crate::{StoreError, Usage, owners};
 
 /// Blocks that only changes which free space may take, so that a full disk can be emptied.
@@ -53,7 +52,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
             Need::Overwrite => SHRINK_BLOCKS,
             Need::Shrink => 0,
         };
-        let mut all = lock(&self.blocks);
+        let mut all = self.blocks.lock();
         let want = blocks + keep;
         if blocks > 0 && all.free.free_blocks() < want {
             let step = (self.limits.grow_bytes / BLOCK as u64).max(1);
@@ -74,9 +73,9 @@ impl<D: Disk, I: Index> Engine<D, I> {
 
     /// Saves the free list, if it is exactly that of the index and the data files have all that the journal has.
     pub(super) fn save_free_list(&self) {
-        let journal = lock(&self.journal);
-        let overlay = lock(&self.overlay);
-        let blocks = lock(&self.blocks);
+        let journal = self.journal.lock();
+        let overlay = self.overlay.lock();
+        let blocks = self.blocks.lock();
         let is_committed = overlay.entries() == 0 && overlay.frozen.is_none();
         if is_committed && journal.written_back == journal.log.last() && blocks.has_no_reservations() {
             self.free_list.save(journal.log.last(), &blocks, self.chunks.load(Ordering::Relaxed));
@@ -112,7 +111,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
             let steps = space.available_bytes.saturating_sub(min_free) / step;
             (steps * step / sharers, space.total_bytes / sharers)
         });
-        let blocks = lock(&self.blocks);
+        let blocks = self.blocks.lock();
         let (block, kept) = (BLOCK as u64, SHRINK_BLOCKS + self.spare_blocks());
         let free_bytes = (blocks.free.free_blocks() * block + growable).saturating_sub(kept * block);
         Usage {
@@ -127,7 +126,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
 
     /// Whether the next writes find free blocks without growing the data files.
     pub(super) fn is_far_from_growing(&self) -> bool {
-        self.blocks.try_lock().is_ok_and(|blocks| self.has_margin(&blocks.free))
+        self.blocks.try_lock().is_some_and(|blocks| self.has_margin(&blocks.free))
     }
 
     fn has_margin(&self, free: &Allocator) -> bool {
@@ -137,7 +136,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
     /// Grows the data files if the next writes may have to. Overwrites give back as many blocks as they take, so they
     /// could stay that close for ever, and each would need a disk thread.
     pub(super) fn grow_ahead(&self) -> Result<(), StoreError> {
-        let mut blocks = lock(&self.blocks);
+        let mut blocks = self.blocks.lock();
         if self.has_margin(&blocks.free) {
             return Ok(());
         }
@@ -145,13 +144,13 @@ impl<D: Disk, I: Index> Engine<D, I> {
     }
 
     pub(super) fn has_free(&self, bytes: u64) -> bool {
-        lock(&self.blocks).free.free_blocks() * BLOCK as u64 > bytes + self.limits.grow_bytes / 2
+        self.blocks.lock().free.free_blocks() * BLOCK as u64 > bytes + self.limits.grow_bytes / 2
     }
 
     /// The number of blocks that are in use or reserved.
     #[cfg(test)]
     pub(super) fn taken_blocks(&self) -> u64 {
-        let blocks = lock(&self.blocks);
+        let blocks = self.blocks.lock();
         blocks.free.end() - blocks.free.free_blocks()
     }
 }

@@ -20,7 +20,6 @@ use crate::disk::aligned::Aligned;
 use crate::disk::{BLOCK, Disk};
 use crate::index::Index;
 use crate::index::record::{Header, digest_of};
-use crate::mutex::lock;
 use crate::{Staged, StoreError};
 
 /// The most blocks of small parts that are deferred until the commit. Further ones are written at once.
@@ -132,7 +131,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
     fn own_blocks(&self, key: ChunkKey) -> Result<usize, StoreError> {
         let _shared = self.read_lock(key);
         let slots = self.all_slots(key)?;
-        let blocks = lock(&self.blocks);
+        let blocks = self.blocks.lock();
         Ok(slots.iter().filter(|(_, slot)| !blocks.is_shared(slot.position)).count())
     }
 

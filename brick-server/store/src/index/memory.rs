@@ -1,8 +1,9 @@
 //! An index in memory for tests. It can be told to reject batches.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use wire::chunk::ChunkKey;
 use wire::id::ChainId;
 
@@ -60,7 +61,7 @@ impl Records {
 
 impl MemIndex {
     fn memory(&self) -> MutexGuard<'_, Memory> {
-        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
+        self.memory.lock()
     }
 
     /// Accepts `after` more batches and rejects the rest. With `is_applied`, it still applies the first rejected one.

@@ -16,9 +16,10 @@
 
 use std::ops::{ControlFlow, Range};
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{OnceLock, PoisonError, RwLock};
 
+use parking_lot::RwLock;
 use rocksdb::statistics::{StatsLevel, Ticker};
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, DB, DBCompressionType, Direction, IteratorMode, LogLevel,
@@ -34,7 +35,7 @@ use super::{Index, IndexChange, IndexError};
 use crate::disk::file::space_at;
 use crate::disk::watchdog::Watchdog;
 
-/// RocksDB's table format. It is explicit so that a newer RocksDB keeps writing files that 0.1.0 can read.
+/// RocksDB's table format. It is explicit so that a newer RocksDB keeps writing files that the last release can read.
 const TABLE_FORMAT: i32 = 7;
 /// Cache of index blocks shared by all bricks of a process, in bytes.
 const CACHE_BYTES: usize = 32 << 20;
@@ -208,14 +209,14 @@ impl RocksIndex {
 
     /// Closes and reopens the database. Readers wait meanwhile.
     fn reopen(&self, how: Opening) -> Result<(), IndexError> {
-        let mut open = self.open.write().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.write();
         *open = None;
         *open = Some(how(&self.options, &self.path)?);
         Ok(())
     }
 
     fn with_open<T>(&self, work: impl FnOnce(&Open) -> Result<T, IndexError>) -> Result<T, IndexError> {
-        let open = self.open.read().unwrap_or_else(PoisonError::into_inner);
+        let open = self.open.read();
         work(open.as_ref().ok_or_else(|| IndexError::Failed("it could not be reopened".to_owned()))?)
     }
 
@@ -334,7 +335,7 @@ impl Index for RocksIndex {
     }
 
     fn cached(&self, key: ChunkKey, group: Option<u32>) -> Option<IndexChange> {
-        let open = self.open.try_read().ok()?;
+        let open = self.open.try_read()?;
         let mut read = ReadOptions::default();
         read.set_read_tier(ReadTier::BlockCache);
         let get = |key: &[u8]| {

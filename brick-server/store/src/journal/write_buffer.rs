@@ -16,8 +16,8 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
-use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use wire::chunk::ChunkKey;
 use wire::id::ChainId;
 
@@ -195,11 +195,11 @@ impl<I: Index> WriteBuffer<I> {
     }
 
     fn read_changes(&self) -> RwLockReadGuard<'_, Changes> {
-        self.changes.read().unwrap_or_else(PoisonError::into_inner)
+        self.changes.read()
     }
 
     fn change(&self) -> RwLockWriteGuard<'_, Changes> {
-        self.changes.write().unwrap_or_else(PoisonError::into_inner)
+        self.changes.write()
     }
 
     /// See [`Index::header`].
@@ -225,7 +225,7 @@ impl<I: Index> WriteBuffer<I> {
 
     /// See [`Index::cached`].
     pub fn cached(&self, key: ChunkKey, group: Option<u32>) -> Option<IndexChange> {
-        let changes = self.changes.try_read().ok()?;
+        let changes = self.changes.try_read()?;
         let known = changes.get(key, group.map_or(Part::Header, Part::Group)).ok()?;
         let wiped = || {
             let number = group.filter(|_| changes.has(key, Part::Wipe))?;
@@ -238,7 +238,7 @@ impl<I: Index> WriteBuffer<I> {
 
     /// Whether [`WriteBuffer::cached`] would find the record. It decodes none of the buffer.
     pub fn is_cached(&self, key: ChunkKey, group: Option<u32>) -> bool {
-        let Ok(changes) = self.changes.try_read() else { return false };
+        let Some(changes) = self.changes.try_read() else { return false };
         let is_here = match group {
             Some(number) => changes.has(key, Part::Group(number)) || changes.has(key, Part::Wipe),
             None => changes.has(key, Part::Header),

@@ -49,7 +49,7 @@ struct Fragment {
 impl Fragment {
     fn block(&self, block: u32) -> Option<(usize, &[u8])> {
         let bytes =
-            self.bytes.chunks_exact(BLOCK).nth(block as usize).filter(|_| self.intact.contains(block))?;
+            self.bytes.as_chunks::<BLOCK>().0.get(block as usize).filter(|_| self.intact.contains(block))?;
         Some((self.position, bytes))
     }
 }

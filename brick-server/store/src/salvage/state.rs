@@ -139,7 +139,7 @@ impl State {
         let dir = out.join(STATE_DIR);
         let (new, file) = (dir.join("state.new"), dir.join(STATE_FILE));
         let mut bytes = [&MAGIC[..], &VERSION.to_le_bytes()].concat();
-        let body = postcard::to_stdvec(self).map_err(|e| at(&file)(io::Error::other(e)))?;
+        let body = postcard::to_vec(self).map_err(|e| at(&file)(io::Error::other(e)))?;
         bytes.extend_from_slice(&body);
         bytes.extend_from_slice(&crc32c::crc32c(&bytes).to_le_bytes());
         publish(&file, &new, &bytes, 0o666).map_err(at(&file))

@@ -37,7 +37,7 @@ pub fn append<T: Serialize>(dir: &Path, steps: &[T]) -> io::Result<()> {
         remove(dir)?;
         return Err(io::ErrorKind::StorageFull.into());
     }
-    let body = postcard::to_stdvec(steps).map_err(io::Error::other)?;
+    let body = postcard::to_vec(steps).map_err(io::Error::other)?;
     let [len, crc] = [body.len() as u32, crc32c::crc32c(&body)].map(u32::to_le_bytes);
     let [older, newer] = FILES.map(|name| dir.join(name));
     let mut file = File::options().append(true).create(true).open(&newer)?;

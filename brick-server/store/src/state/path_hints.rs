@@ -19,16 +19,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use wire::id::Ino;
 use wire::layer::{Layer, LayeredFile};
 use wire::layout::FileLayout;
 
 use crate::disk::watchdog::Watchdog;
-use crate::mutex::lock;
 
 /// Name of the file.
 pub const HINTS_FILE: &str = "hints";
@@ -163,7 +162,7 @@ impl PathHints {
 
     /// Records that an inode has a new chunk.
     pub fn mark_new(&self, ino: Ino) {
-        let mut new_inodes = lock(&self.new_inodes);
+        let mut new_inodes = self.new_inodes.lock();
         if new_inodes.len() < MAX_NEW_INODES {
             new_inodes.insert(ino);
         }
@@ -171,7 +170,7 @@ impl PathHints {
 
     /// Takes up to `max` of the new inodes.
     pub fn new_inodes(&self, max: usize) -> Vec<Ino> {
-        let mut new_inodes = lock(&self.new_inodes);
+        let mut new_inodes = self.new_inodes.lock();
         let rest = new_inodes.iter().nth(max).copied().map(|first| new_inodes.split_off(&first));
         std::mem::replace(&mut *new_inodes, rest.unwrap_or_default()).into_iter().collect()
     }
@@ -184,7 +183,7 @@ impl PathHints {
         let Some(files) = self.files.as_ref().filter(|_| !names.is_empty()) else { return Ok(()) };
         let text: Vec<u8> = names.iter().flat_map(|(ino, path)| line(*ino, path)).collect();
         let _pending = self.watchdog.write();
-        let mut files = lock(files);
+        let mut files = files.lock();
         self.dirty.store(true, Ordering::Release);
         if files.is_torn {
             // End a torn line, so that it does not spoil the next one.
@@ -201,7 +200,7 @@ impl PathHints {
     /// Any I/O error. The earlier paths stay.
     pub fn rewrite(&self, step: PathRewrite<'_>) -> io::Result<()> {
         let Some(files) = &self.files else { return Ok(()) };
-        let mut files = lock(files);
+        let mut files = files.lock();
         match step {
             PathRewrite::Begin => files.next = Some(File::create(files.dir.join(NEW_FILE))?),
             PathRewrite::Resume => {
@@ -238,7 +237,7 @@ impl PathHints {
         match &self.files {
             Some(files) if self.dirty.swap(false, Ordering::AcqRel) => {
                 let _pending = self.watchdog.write();
-                lock(files).now.sync_data()
+                files.lock().now.sync_data()
             }
             _ => Ok(()),
         }

@@ -8,9 +8,7 @@
 //!
 //! | version | since | why |
 //! |---|---|---|
-//! | 1 | 0.1.0 | the first |
-//! | 2 | 0.1.0 | adds the inode limit and the last leader nonce |
-//! | 3 | 0.1.0 | adds zero padding, so that the map can grow on a full disk |
+//! | 3 | 0.1.0 | the first of a release |
 //! | 4 | 0.2.0 | adds compact tables and revoked credentials |
 //! | 5 | 0.3.0 | protocol version 4: adds the cluster version and pools |
 //! | 6 | 0.4.0 | protocol version 5 |
@@ -66,8 +64,7 @@ fn decode(bytes: &[u8]) -> Result<Option<ClusterMap>, u32> {
     }
     // The fields that later versions have appended are empty or 0, which is one zero byte each.
     let (protocol, lacks): (u16, &[u8]) = match number(bytes, MAGIC.len()) {
-        Some(1) => (FORMAT_BASE, &[0; 4]),
-        Some(2 | 3) => (FORMAT_BASE, &[0; 2]),
+        Some(3) => (FORMAT_BASE, &[0; 2]),
         Some(version @ FIRST_VERSION..=NEWEST_VERSION) => {
             (FORMAT_BASE + (version - FIRST_VERSION) as u16, &[])
         }
@@ -150,7 +147,7 @@ mod tests {
     use wire::id::{ClusterId, MapEpoch};
 
     fn map(epoch: u64) -> ClusterMap {
-        ClusterMap { epoch: MapEpoch(epoch), ..ClusterMap::new(ClusterId([1; 16]), 2) }
+        ClusterMap { epoch: MapEpoch(epoch), ..ClusterMap::with_version(ClusterId([1; 16]), 2, FORMAT_BASE) }
     }
 
     #[test]
@@ -181,7 +178,7 @@ mod tests {
     #[test]
     fn damage_differs_from_a_newer_version() {
         let dir = tempfile::tempdir().unwrap();
-        let good = encode(&postcard::to_allocvec(&map(7)).unwrap(), 3, 64);
+        let good = encode(&postcard::to_vec(&map(7)).unwrap(), 3, 64);
         let read_as = |bytes: &[u8]| {
             fs::write(dir.path().join(MAP_FILE), bytes).unwrap();
             read(dir.path())
@@ -207,7 +204,7 @@ mod tests {
             [head, body].concat()
         };
         let map = ClusterMap { inodes_below: 300, reign: 7, ..map(300) };
-        assert_eq!(encode(&postcard::to_allocvec(&map).unwrap(), 3, 46), golden(4, &[0xac, 2, 7, 0, 0, 0]));
+        assert_eq!(encode(&postcard::to_vec(&map).unwrap(), 3, 46), golden(4, &[0xac, 2, 7, 0, 0, 0]));
         let mut finalized = map.clone();
         finalized.raise_version(4);
         let (body, protocol) = codec::encode_body(&finalized, |_| Vec::new()).unwrap();
@@ -217,8 +214,6 @@ mod tests {
         let ends = [0xac, 2, 7, 0, 0, 1, 4, 0, 0, 0, 0, 1, 3, 1, b'a', 0];
         assert_eq!(decode(&golden(5, &ends)), Ok(Some(finalized)));
         assert_eq!(decode(&golden(4, &[0xac, 2, 7, 0, 0])), Ok(Some(map.clone())));
-        assert_eq!(decode(&golden(3, &[0xac, 2, 7, 0, 0])), Ok(Some(map.clone())));
-        assert_eq!(decode(&golden(2, &[0xac, 2, 7])), Ok(Some(map.clone())));
-        assert_eq!(decode(&golden(1, &[])), Ok(Some(ClusterMap { inodes_below: 0, reign: 0, ..map })));
+        assert_eq!(decode(&golden(3, &[0xac, 2, 7, 0, 0])), Ok(Some(map)));
     }
 }

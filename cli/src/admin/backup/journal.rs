@@ -12,7 +12,7 @@ use tokio::runtime::Runtime;
 use wire::id::{ClusterId, Ino, JournalIndex};
 use wire::meta::{Change, ClusterReply, ClusterRequest, FileKind, MAX_PATHS, Timestamp, What};
 use wire::timing::LEASE_AT_LEADER;
-use wire::version::{Added, CLUSTER_CLOCK};
+use wire::version::Added;
 
 use super::clock;
 use crate::connect::connection::{self, Admin, ClusterOptions};
@@ -41,9 +41,7 @@ impl ClusterJournal {
         let map = runtime.block_on(admin.map())?;
         runtime.block_on(watch::ensure_same_cluster(&admin, dir))?;
         let journal = ClusterJournal { admin, cluster: map.cluster, runtime };
-        if map.version() >= CLUSTER_CLOCK {
-            clock::ensure_close(journal.clock_offset_ms()?)?;
-        }
+        clock::ensure_close(journal.clock_offset_ms()?)?;
         Ok(Some(journal))
     }
 

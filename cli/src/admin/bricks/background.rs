@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use anyhow::{Result, bail, ensure};
 use clap::Args;
 use files::units;
+use health::bricks::is_paused;
 use serde_json::{Value, json};
 use wire::map::ClusterMap;
 use wire::meta::Order;
@@ -44,11 +45,6 @@ pub(super) async fn run(options: &Options) -> Result<ExitCode> {
     }
     let rate = *admin.map().await?.background;
     print_result(&options.cluster, as_json(rate), &as_text(rate))
-}
-
-/// Whether the administrator has paused all background work.
-pub fn is_paused(map: &ClusterMap) -> bool {
-    *map.background == BackgroundRate::Paused
 }
 
 /// Fails a command that would wait for paused work.

@@ -7,14 +7,14 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use clap::Args;
 use files::units;
+use health::bricks::named;
 use serde_json::json;
 use tokio::time::Instant;
 use wire::id::{BrickId, ChainId};
 use wire::meta::{ClusterRequest, ClusterStatus, RepairObstacle};
 
 use super::wait::{Left, WAIT_LIMIT, watch};
-use super::{hosts, named, print_result, send};
-use crate::admin::status;
+use super::{hosts, print_result, send};
 use crate::connect::connection::{Admin, ClusterOptions};
 use crate::term::progress::DrainProgress;
 use crate::term::show::counted;
@@ -51,10 +51,12 @@ pub(super) async fn drain(options: &DrainOptions) -> Result<ExitCode> {
     let Some(brick) = options.brick.map(BrickId) else {
         return hosts::drain(&admin, options.host.as_deref().unwrap_or_default(), options).await;
     };
-    // Below that version, every drain is a forced one.
-    let force = options.force && admin.map().await?.version() >= wire::version::KEPT_HOSTS;
-    send(&admin, brick, ClusterRequest::DrainBrick { brick, drain: !options.undo, force: force.into() })
-        .await?;
+    send(
+        &admin,
+        brick,
+        ClusterRequest::DrainBrick { brick, drain: !options.undo, force: options.force.into() },
+    )
+    .await?;
     if options.undo {
         return print_result(
             &options.cluster,
@@ -103,7 +105,7 @@ pub(super) fn drain_left(
         }
         return Ok((chunks != Some(0)).then_some(Left { steps: 0, bytes: None }));
     }
-    let stuck = status::stuck_chains(status, brick);
+    let stuck = health::bricks::stuck_chains(status, brick);
     if stuck.len() < chains {
         *stuck_since = None;
     } else if stuck_since.get_or_insert_with(Instant::now).elapsed() >= STUCK_LIMIT {
@@ -113,7 +115,7 @@ pub(super) fn drain_left(
     let used = report.map_or(0, |(_, r)| r.total_bytes.saturating_sub(r.free_bytes));
     let copied = status.bricks.iter().map(|(id, report)| (id.0, report.sync_done_bytes));
     let done = drain.update(used, copied);
-    let full = status::full_targets(status, status.map.chains_of(brick));
+    let full = health::bricks::full_targets(status, status.map.chains_of(brick));
     if drain.stalled_for((chains, done.1), Instant::now()) >= STALL_LIMIT && !full.is_empty() {
         bail!("{}", full_text(brick, chains, &full));
     }
@@ -178,6 +180,10 @@ fn stuck_text(brick: BrickId, stuck: &[(ChainId, RepairObstacle)]) -> String {
         ),
         (RepairObstacle::BricksDown, "the bricks with free space are down; start them"),
         (
+            RepairObstacle::Maintenance(wire::version::Added(())),
+            "the bricks with free space are in maintenance; end that",
+        ),
+        (
             RepairObstacle::Unserved,
             "no brick serves the data to be copied; bring back the bricks that `brickyard status` shows as \
              last-serving",
@@ -213,6 +219,7 @@ mod tests {
             ),
             (RepairObstacle::NoBrick, "add a brick"),
             (RepairObstacle::BricksDown, "start them"),
+            (RepairObstacle::Maintenance(wire::version::Added(())), "in maintenance"),
             (RepairObstacle::Unserved, "last-serving"),
         ] {
             let text = stuck_text(BrickId(7), &[(ChainId(4), why), (ChainId(9), RepairObstacle::NoBrick)]);
@@ -224,7 +231,7 @@ mod tests {
     /// A brick outside all chains is waited for until it reports no chunks, as long as its count keeps falling.
     #[test]
     fn drain_fails_if_chunks_are_not_freed() {
-        let mut status = crate::admin::status::tests::of(three_bricks());
+        let mut status = ClusterStatus::of(three_bricks());
         let expected = |chunks| vec![(BrickId(0), wire::meta::BrickReport { chunks, ..Default::default() })];
         let is_waited_for = |status: &ClusterStatus, brick| {
             let mut drain = DrainProgress::default();
@@ -265,9 +272,9 @@ mod tests {
         map.chains.insert(ChainId(4), Chain { id: ChainId(4), epoch: ChainEpoch(1), members });
         let report = |free_bytes| BrickReport { total_bytes: 1 << 40, free_bytes, ..BrickReport::default() };
         let bricks = vec![(BrickId(0), report(0)), (BrickId(2), report(1 << 39))];
-        let mut status = ClusterStatus { bricks, ..crate::admin::status::tests::of(map) };
+        let mut status = ClusterStatus { bricks, ..ClusterStatus::of(map) };
         let full_targets =
-            |status: &ClusterStatus, brick| status::full_targets(status, status.map.chains_of(brick));
+            |status: &ClusterStatus, brick| health::bricks::full_targets(status, status.map.chains_of(brick));
         assert!(full_targets(&status, BrickId(0)).is_empty());
         status.bricks[1].1 = report(4096);
         let full = full_targets(&status, BrickId(0));

@@ -9,6 +9,8 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail, ensure};
 use clap::Args;
+use health::bricks::{named, numbers};
+use health::protection::pool_name;
 use serde_json::json;
 use wire::id::{BrickId, ChainId};
 use wire::map::{BrickInfo, Chain, ClusterMap};
@@ -17,11 +19,8 @@ use wire::version::Added;
 
 use super::drain::{DrainOptions, drain_left};
 use super::wait::{Left, watch};
-use super::{named, order, print_result};
-use crate::admin::status::pools::name_of;
-use crate::admin::status::{health, numbers};
+use super::{order, print_result};
 use crate::connect::connection::{Admin, ClusterOptions};
-use crate::connect::quorum;
 use crate::term::show::{counted, plain};
 
 /// Options of `brickyard brick can-stop`.
@@ -71,14 +70,14 @@ fn obstacles(status: &ClusterStatus, hosts: &[String]) -> Vec<String> {
         obstacles.push(format!("the data of {} would be unavailable", named(&redundant)));
     }
     for pool in BTreeSet::from_iter(single.iter().map(|chain| chain.pool())) {
-        obstacles.push(format!("the pool {} keeps its only copies there", name_of(&status.map, pool)));
+        obstacles.push(format!("the pool {} keeps its only copies there", pool_name(&status.map, pool)));
     }
     // A namespace server has no host name. It is on a host if it has the address of one of its bricks.
     let addresses: BTreeSet<IpAddr> =
         stopping.iter().filter_map(|brick| Some(brick.endpoint.address()?.ip())).collect();
     let stays =
         |server: &&ServerInfo| server.endpoint.address().is_none_or(|at| !addresses.contains(&at.ip()));
-    let is_well = |server: &&ServerInfo| !quorum::is_unhealthy(&status.servers, server);
+    let is_well = |server: &&ServerInfo| !health::servers::is_unhealthy(&status.servers, server);
     let voters = status.servers.iter().filter(|server| server.votes);
     let all = voters.clone().count();
     let left = voters.filter(stays).filter(is_well).count();
@@ -93,7 +92,7 @@ fn obstacles(status: &ClusterStatus, hosts: &[String]) -> Vec<String> {
 
 /// The chains that are available now, and would not be without these bricks.
 fn chains_that_need(status: &ClusterStatus, stopping: BTreeSet<BrickId>) -> Vec<ChainId> {
-    let now = health::unavailable(&status.map, |chain| chain.head().is_some());
+    let now = health::protection::unavailable(&status.map, |chain| chain.head().is_some());
     let is_reliable = |brick: BrickId| {
         !stopping.contains(&brick)
             && !status.awaiting_heartbeat.contains(&brick)
@@ -101,7 +100,7 @@ fn chains_that_need(status: &ClusterStatus, stopping: BTreeSet<BrickId>) -> Vec<
     };
     let serves =
         |chain: &Chain| !status.jobs.incomplete.contains(&chain.id) && chain.serving().any(is_reliable);
-    health::unavailable(&status.map, serves).difference(&now).copied().collect()
+    health::protection::unavailable(&status.map, serves).difference(&now).copied().collect()
 }
 
 fn refusal(status: &ClusterStatus, hosts: &[String], obstacles: &[String]) -> String {
@@ -125,7 +124,7 @@ pub(super) async fn can_stop(options: &CanStopOptions) -> Result<ExitCode> {
         [] => plain(&format!("{} may stop now", options.hosts.join(", "))),
         _ => refusal(&status, &options.hosts, &obstacles),
     };
-    print_result(
+    _ = print_result(
         &options.cluster,
         json!({ "can_stop": obstacles.is_empty(), "obstacles": obstacles }),
         &text,
@@ -232,7 +231,7 @@ mod tests {
 
     /// Three hosts, each with a brick and a namespace server. The chains are on a and b, and on b and c.
     fn three_hosts() -> ClusterStatus {
-        let mut status = crate::admin::status::tests::of(ClusterMap::new(ClusterId([1; 16]), 2));
+        let mut status = ClusterStatus::of(ClusterMap::new(ClusterId([1; 16]), 2));
         for (number, host) in (0..).zip(["a", "b", "c"]) {
             let id = BrickId(number);
             let endpoint = format!("tls://10.0.0.{number}:7000").parse().unwrap();

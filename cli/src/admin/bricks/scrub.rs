@@ -1,7 +1,6 @@
 //! `brickyard brick scrub`: has bricks verify the checksum of every block.
 
 use std::collections::BTreeSet;
-use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
@@ -17,6 +16,7 @@ use wire::meta::BrickRejection;
 use super::wait::{PAUSE, WAIT_LIMIT};
 use super::{WAITS, background, print_result, rejection};
 use crate::connect::connection::{Admin, ClusterOptions};
+use crate::term::progress::ProgressLine;
 use crate::term::show::{self, counted};
 
 /// Options of `brickyard brick scrub`.
@@ -59,7 +59,7 @@ pub(super) async fn scrub(options: &ScrubOptions) -> Result<ExitCode> {
         counted(lost, "block", "blocks")
     );
     let value = json!({ "bricks": bricks.len(), "bad_chunks": bad, "lost_blocks": lost });
-    print_result(&options.cluster, value, &text)?;
+    _ = print_result(&options.cluster, value, &text)?;
     Ok(if lost == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -93,8 +93,7 @@ async fn until_scrubbed(
     rounds: &[u64],
     show: bool,
 ) -> Result<Vec<ScrubReport>> {
-    let mut out = std::io::stderr();
-    let bar = show && out.is_terminal();
+    let line = ProgressLine::new("scrubbing");
     loop {
         let mut reports = Vec::with_capacity(bricks.len());
         for brick in bricks {
@@ -102,12 +101,12 @@ async fn until_scrubbed(
         }
         let ended =
             reports.iter().zip(rounds).all(|(report, before)| !report.running && report.rounds > *before);
-        if bar {
+        if show {
             let sum = |of: fn(&ScrubReport) -> u64| reports.iter().map(of).sum::<u64>();
             let (done, all) = (sum(|r| r.done_bytes), sum(|r| r.total_bytes).max(1));
-            let line = format!("{}  {} read", show::bar(done as usize, all as usize), units::size(done));
-            write!(out, "\r\x1b[K{}", if ended { "" } else { &line })?;
-            out.flush()?;
+            line.show_text(|| {
+                format!("{}  {} read", show::bar(done as usize, all as usize), units::size(done))
+            });
         }
         if ended {
             return Ok(reports);

@@ -9,7 +9,7 @@ use files::units;
 use serde_json::json;
 use wire::meta::{ClusterReply, ClusterRequest, SettingsChange};
 
-use super::{print_result, require_orders};
+use super::print_result;
 use crate::connect::connection::{Admin, ClusterOptions};
 
 /// The lowest `--repair-after`. A restarting brick is down for about this long.
@@ -55,9 +55,6 @@ pub(super) async fn settings(options: &SettingsOptions) -> Result<ExitCode> {
         restart_after_ms: options.restart_after.map(|t| t.as_secs() * 1000).into(),
         manual_rebalancing: options.auto_rebalance.map(|on| !on).into(),
     };
-    if options.restart_after.is_some() || options.auto_rebalance.is_some() {
-        require_orders(&admin.map().await?)?;
-    }
     if change != SettingsChange::default() {
         match admin.cluster(ClusterRequest::Configure(change)).await? {
             ClusterReply::Done => {}

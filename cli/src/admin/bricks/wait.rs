@@ -1,6 +1,5 @@
 //! `--wait` of a drain or a rebalance: polls the status, and shows the progress.
 
-use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -11,6 +10,7 @@ use super::{WAITS, background};
 use crate::admin::status;
 use crate::connect::connection::{Admin, ClusterOptions};
 use crate::term::progress::Progress;
+use crate::term::progress::ProgressLine;
 use crate::term::show::{self, counted};
 
 /// The interval of the progress poll.
@@ -32,26 +32,19 @@ pub(super) async fn watch(
     cluster: &ClusterOptions,
     mut left: impl FnMut(&ClusterStatus) -> Result<Option<Left>>,
 ) -> Result<()> {
-    let mut out = std::io::stderr();
-    let bar = out.is_terminal() && !cluster.json;
+    let line = ProgressLine::new("waiting");
     let mut most = 0;
     let begun = Instant::now();
     let mut answered = begun;
-    let wipe = || {
-        if bar {
-            eprint!("\r\x1b[K")
-        }
-    };
     loop {
         match admin.status().await {
             Ok(status) => {
                 answered = Instant::now();
-                let Some(left) = left(&status).inspect_err(|_| wipe())? else { break };
-                background::require_running(&status.map).context(WAITS).inspect_err(|_| wipe())?;
+                let Some(left) = left(&status)? else { break };
+                background::require_running(&status.map).context(WAITS)?;
                 most = most.max(left.steps);
-                if bar {
-                    write!(out, "\r\x1b[K{}", progress_line(&left, most, begun.elapsed(), &status))?;
-                    out.flush()?;
+                if !cluster.json {
+                    line.show_text(|| progress_line(&left, most, begun.elapsed(), &status));
                 }
             }
             // The namespace may be restarting, and then resumes the work.
@@ -62,7 +55,6 @@ pub(super) async fn watch(
         }
         tokio::time::sleep(PAUSE).await;
     }
-    wipe();
     Ok(())
 }
 

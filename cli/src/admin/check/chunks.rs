@@ -75,6 +75,11 @@ pub(super) async fn scan(
     }
     // A file that knows where it has data gets a certain verdict.
     findings.empty.retain(|data, _| damage.suspects.get(data).is_none_or(|suspect| !suspect.is_judged(map)));
+    // The fragments of a layer that cannot be decoded are lost data, which no repair brings back.
+    let is_lost = |data| damage.is_lost(map, data);
+    findings
+        .problems
+        .retain(|problem| !(findings.lacking.contains(problem) && problem.file.is_some_and(is_lost)));
     findings.suspects = damage.suspects.keys().copied().collect();
     findings.unreadable = unreadable::find(admin, map, damage).await?;
     Ok(findings)

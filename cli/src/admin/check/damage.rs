@@ -128,6 +128,14 @@ impl Damage {
         }
     }
 
+    /// Whether a layer has bytes that no brick can bring back.
+    pub(super) fn is_lost(&self, map: &ClusterMap, data: Ino) -> bool {
+        let is_lost = |suspect: &Suspect| {
+            self.unreadable(map, suspect, suspect.summary.size, Cause::Absent).next().is_some()
+        };
+        self.suspects.get(&data).is_some_and(is_lost)
+    }
+
     /// Whether the first bytes of a layer are on a watched chain.
     pub(super) fn is_watched(&self, map: &ClusterMap, layer: &Layer, bytes: u64) -> bool {
         let chains = || layer.placement.chains(map, 0..bytes);
@@ -239,7 +247,7 @@ mod tests {
 
     use super::super::tests::{chunk, file};
     use super::*;
-    use crate::admin::status::pools::tests::{CODE, FRAGMENTS, GROUP, SINGLE, map_without};
+    use health::testing::{CODE, FRAGMENTS, GROUP, SINGLE, map_without};
 
     #[test]
     fn coded_block_is_lost_beyond_the_parity() {

@@ -59,6 +59,8 @@ pub(super) struct Findings {
     pub wrong_content: BTreeSet<ChunkKey>,
     /// The serving chains that lack fragments.
     pub incomplete: BTreeSet<ChainId>,
+    /// The problems that are absent fragments.
+    pub lacking: BTreeSet<Problem>,
     /// The number of repaired blocks in each chunk replica.
     pub repaired: BTreeMap<(ChunkKey, BrickId), u32>,
     /// The number of inconsistencies that the namespace can repair.
@@ -104,6 +106,7 @@ impl Findings {
         self.suspects.extend(other.suspects);
         self.wrong_content.extend(other.wrong_content);
         self.incomplete.extend(other.incomplete);
+        self.lacking.extend(other.lacking);
         self.repaired.extend(other.repaired);
         self.mendable += other.mendable;
         self.differs |= other.differs;

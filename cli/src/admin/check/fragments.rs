@@ -14,7 +14,7 @@ use wire::id::{BrickId, ChainId, Ino};
 use wire::map::{Chain, ClusterMap};
 use wire::meta::InodeSummary;
 
-use super::findings::Findings;
+use super::findings::{Findings, Problem};
 use crate::term::show::counted;
 
 /// The chain of a chunk of a coded layer.
@@ -74,10 +74,10 @@ impl Seen {
             let absent = count.saturating_sub(seen.get(&chain).copied().unwrap_or(0));
             if let Some(head) = head.filter(|_| absent > 0) {
                 let absent = counted(absent, "fragment", "fragments");
-                findings.add_problem(
-                    file.ino,
-                    format!("incomplete: chain {chain} on brick {head} lacks {absent} of file {}", file.ino),
-                );
+                let what =
+                    format!("incomplete: chain {chain} on brick {head} lacks {absent} of file {}", file.ino);
+                findings.lacking.insert(Problem { what: what.clone(), file: Some(file.ino) });
+                findings.add_problem(file.ino, what);
                 findings.incomplete.insert(chain);
             }
         }
@@ -92,7 +92,7 @@ mod tests {
 
     use super::super::tests::{chunk, file};
     use super::*;
-    use crate::admin::status::pools::tests::{CODE, FRAGMENTS, GROUP, map_without};
+    use health::testing::{CODE, FRAGMENTS, GROUP, map_without};
 
     /// Two stripes.
     fn layout() -> CodedLayout {

@@ -6,11 +6,10 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 use wire::id::Ino;
-use wire::map::ClusterMap;
 use wire::meta::conversion::TreeCursor;
 use wire::meta::{CheckReply, CheckRequest, ClusterReply, ClusterRequest, MAX_PATHS, Name};
 use wire::status::{FsError, Status};
-use wire::version::{Added, LAYERS};
+use wire::version::Added;
 
 use super::bricks::rejection;
 use crate::connect::connection::Admin;
@@ -66,14 +65,10 @@ impl<'a> Tree<'a> {
 }
 
 /// For each data number that a live file reads, the path of one such file.
-pub(super) async fn of_data(
-    admin: &Admin,
-    map: &ClusterMap,
-    numbers: &[Ino],
-) -> Result<BTreeMap<Ino, String>> {
+pub(super) async fn of_data(admin: &Admin, numbers: &[Ino]) -> Result<BTreeMap<Ino, String>> {
     // A file without layers has its chunks under its inode number.
     let mut inodes: BTreeMap<Ino, Ino> = numbers.iter().map(|data| (*data, *data)).collect();
-    let mut left = if map.version() < LAYERS { &[][..] } else { numbers };
+    let mut left = numbers;
     while !left.is_empty() {
         let asked = &left[..left.len().min(MAX_PATHS)];
         let files = match admin.cluster(ClusterRequest::LayeredFiles(Added(asked.to_vec()))).await? {

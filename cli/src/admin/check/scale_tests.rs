@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use bytes::Bytes;
+use health::testing::{SINGLE, map_without};
 use tokio::sync::Barrier;
 use wire::brick::{BrickCall, BrickProtocol, BrickReply, BrickRequest};
 use wire::id::{BrickId, Ino, NodeId};
@@ -29,8 +30,6 @@ use super::content::{QUEUED_CHUNKS_PER_BRICK, READS_PER_BRICK};
 use super::findings::{Findings, Paths, REPAIRED};
 use super::tests::{chunk, file};
 use super::{CheckOptions, examine};
-use crate::admin::status::pools::tests::{SINGLE, map_without};
-use crate::admin::status::tests::of;
 use crate::connect::connection::{Admin, ClusterOptions};
 
 /// The servers send at most this many files or chunks in a reply.
@@ -149,6 +148,7 @@ impl Servers {
                 self.is_replica_outdated.store(false, SeqCst);
                 Ok(BrickReply::Done)
             }
+            BrickRequest::ListBadBlocks(_) => Ok(BrickReply::BadBlocks(Added(Vec::new()))),
             other => panic!("{other:?}"),
         }
     }
@@ -182,7 +182,9 @@ impl TypedHandler<MetaProtocol> for Servers {
             let reply = match call.request {
                 MetaRequest::Check(request) => MetaReply::Check(self.check(request).await),
                 MetaRequest::Cluster(request) => MetaReply::Cluster(match request {
-                    ClusterRequest::Status => ClusterReply::Status(Box::new(of(map()))),
+                    ClusterRequest::Status => {
+                        ClusterReply::Status(Box::new(wire::meta::ClusterStatus::of(map())))
+                    }
                     ClusterRequest::GetMap { .. } => ClusterReply::Map(map()),
                     ClusterRequest::Servers => ClusterReply::Servers(vec![server(LEADER), server(FOLLOWER)]),
                     other => panic!("{other:?}"),

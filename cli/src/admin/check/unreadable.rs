@@ -10,16 +10,17 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use wire::brick::{BrickReply, BrickRequest, ChainRef, Extent, LayerQuery, LayerRead, Remote};
 use wire::chunk::{BLOCK_BYTES, ChunkKey};
+use wire::data_map::PossibleData;
 use wire::id::{BrickId, ChainId, Ino, SnapshotId};
 use wire::layer::{self, ChunkLayer, Layer, Placement};
 use wire::layout::FileLayout;
 use wire::map::ClusterMap;
 use wire::meta::{CheckReply, CheckRequest, FileVersion, ReadersQuery};
 use wire::ranges::Ranges;
-use wire::version::{Added, LOSS_DETECTION};
+use wire::version::Added;
 
 use super::damage::{Cause, Damage};
-use super::{fragments, paths};
+use super::fragments;
 use crate::connect::connection::Admin;
 
 /// The layers in one request for their files.
@@ -52,7 +53,7 @@ pub(super) async fn bad_blocks(
     map: &ClusterMap,
 ) -> Result<Vec<(BrickId, ChunkKey, Vec<u32>)>> {
     let mut all = Vec::new();
-    for brick in map.bricks.values().filter(|brick| brick.alive && map.version() >= LOSS_DETECTION) {
+    for brick in map.bricks.values().filter(|brick| brick.alive) {
         let mut after = None;
         loop {
             let reply =
@@ -90,11 +91,7 @@ pub(super) async fn find(
     let numbers: Vec<Ino> = damage.suspects.keys().copied().collect();
     let mut affected = BTreeMap::new();
     for batch in numbers.chunks(LAYERS_ASKED) {
-        let files = match map.version() {
-            LOSS_DETECTION.. => readers(admin, batch).await?,
-            _ => judge.one_file_each(batch).await?,
-        };
-        for file in files {
+        for file in readers(admin, batch).await? {
             let key = FileKey { ino: file.ino, snapshot: file.snapshot };
             if affected.contains_key(&key) {
                 continue;
@@ -166,24 +163,6 @@ struct Judge<'a> {
 }
 
 impl Judge<'_> {
-    /// Before the upgrade is finalized, the namespace names only one live file for a layer.
-    async fn one_file_each(&self, numbers: &[Ino]) -> Result<Vec<FileVersion>> {
-        let mut paths = paths::of_data(self.admin, self.map, numbers).await?;
-        let summaries =
-            numbers.iter().filter_map(|data| self.damage.suspects.get(data)).map(|one| &one.summary);
-        let files = summaries.filter(|summary| summary.allocated_bytes > 0).map(|summary| FileVersion {
-            ino: summary.ino,
-            snapshot: SnapshotId(0),
-            path: paths.remove(&summary.ino).map(Into::into),
-            size: summary.size,
-            truncations: 0,
-            data: Ranges::default(),
-            known_holes: Ranges::default(),
-            layers: vec![summary.layer()],
-        });
-        Ok(files.collect())
-    }
-
     /// The most lasting reason for which a read of the file fails.
     async fn cause(&self, file: &FileVersion) -> Result<Option<Cause>> {
         for cause in [Cause::GivenUp, Cause::Outdated, Cause::Absent, Cause::Corrupt, Cause::Unavailable] {
@@ -206,9 +185,8 @@ impl Judge<'_> {
         let Placement::Replicated(layout) = layer.placement else { return false };
         // The client fails all of a chunk in which the layer is visible.
         let end = end.next_multiple_of(layout.chunk_bytes.max(1).into()).min(file.size);
-        let parts = file.known_holes.gaps_in(0..end);
-        let mut chains = parts.into_iter().flat_map(|part| layout.chains_of(self.map, part));
-        chains.any(|chain| self.map.is_outdated(chain, *layer.written))
+        let data = PossibleData::new(0..end, &file.known_holes);
+        data.chains(self.map, &layer.placement).any(|chain| self.map.is_outdated(chain, *layer.written))
     }
 
     /// Rule 1.
@@ -216,7 +194,7 @@ impl Judge<'_> {
         for (depth, (layer, end)) in shown(file).enumerate() {
             let Some(suspect) = self.damage.suspects.get(&layer.data) else { continue };
             for range in self.damage.unreadable(self.map, suspect, end, cause) {
-                for part in file.known_holes.gaps_in(range) {
+                for part in PossibleData::new(range, &file.known_holes).parts() {
                     if !self.is_covered(file, depth, part).await? {
                         return Ok(true);
                     }

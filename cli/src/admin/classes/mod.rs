@@ -11,14 +11,14 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use clap::{ArgGroup, Args, Subcommand};
 use files::units;
+use health::protection::pool_name;
 use serde_json::{Value, json};
 use wire::map::ClusterMap;
 use wire::meta::{Class, ClassSetting, PoolChange, PoolRejection, PoolReply, PoolRequest};
-use wire::version::{SMALL_FILE_RULE, Since};
+use wire::version::Since;
 
 use super::bricks::print_result;
 use super::pools::{ask, change};
-use super::status::pools::name_of;
 use crate::connect::connection::{self, Admin, ClusterOptions};
 use crate::term::show::{self, Table};
 use crate::user::volume::shown;
@@ -135,7 +135,7 @@ pub fn run(command: Command) -> Result<ExitCode> {
         match command {
             Command::Create(CreateOptions { name, pool, cold, after, keep_below, cluster }) => {
                 let (admin, cold) = (Admin::of(&cluster)?, cold.zip(after.map(|age| age.as_secs())));
-                let keep_below = gated(&admin.map().await?, keep_below.unwrap_or(0))?;
+                let keep_below = Since(keep_below.unwrap_or(0));
                 change(
                     &admin,
                     PoolChange::PutClass { name: name.clone(), pool, cold, exists: false, keep_below },
@@ -166,15 +166,6 @@ async fn classes(admin: &Admin) -> Result<(Vec<Class>, Vec<ClassSetting>)> {
     }
 }
 
-/// The size of `--keep-below`, if the cluster version allows it.
-fn gated(map: &ClusterMap, keep_below: u64) -> Result<Since<5, u64>> {
-    ensure!(
-        keep_below == 0 || map.version() >= SMALL_FILE_RULE,
-        "--keep-below needs `brickyard upgrade finalize`"
-    );
-    Ok(Since(keep_below))
-}
-
 /// The size below which a class keeps files in its pool for new data, if it has that rule.
 fn kept_size(class: &Class) -> Option<u64> {
     Some(*class.keep_below).filter(|bytes| *bytes > 0)
@@ -183,8 +174,8 @@ fn kept_size(class: &Class) -> Option<u64> {
 fn as_json(map: &ClusterMap, class: &Class) -> Value {
     json!({
         "name": class.name,
-        "pool": name_of(map, class.pool),
-        "cold": class.cold.map(|cold| name_of(map, cold.pool)),
+        "pool": pool_name(map, class.pool),
+        "cold": class.cold.map(|cold| pool_name(map, cold.pool)),
         "after_s": class.cold.map(|cold| cold.after_s),
         "keep_below_bytes": kept_size(class),
     })
@@ -204,9 +195,9 @@ async fn list(cluster: &ClusterOptions) -> Result<ExitCode> {
         let mut dirs = Vec::from_iter(own.map(|setting| absolute(show::path(&setting.path))));
         dirs.sort();
         let (cold, after) = class.cold.map_or(("-".to_owned(), "-".to_owned()), |cold| {
-            (name_of(&map, cold.pool), units::duration(cold.after_s))
+            (pool_name(&map, cold.pool), units::duration(cold.after_s))
         });
-        let mut row = vec![class.name.clone(), name_of(&map, class.pool), cold, after];
+        let mut row = vec![class.name.clone(), pool_name(&map, class.pool), cold, after];
         row.extend(shows_sizes.then(|| kept_size(class).map_or("-".to_owned(), units::size)));
         row.push(dirs.join(", "));
         table.row(row);
@@ -230,7 +221,7 @@ async fn change_class(
     let old = classes.iter().find(|class| class.name == name);
     let old = old.ok_or_else(|| PoolRejection::UnknownClass(name.clone()))?;
     let old_cold = old.cold.filter(|_| !no_cold);
-    let cold = cold.or(old_cold.map(|cold| name_of(&map, cold.pool)));
+    let cold = cold.or(old_cold.map(|cold| pool_name(&map, cold.pool)));
     let after_s = after.map(|age| age.as_secs()).or(old_cold.map(|cold| cold.after_s));
     ensure!(
         cold.is_some() == after_s.is_some(),
@@ -241,9 +232,9 @@ async fn change_class(
         keep_below == 0 || cold.is_some(),
         "the class {name} has no pool for cold data, so it keeps files of all sizes: give --cold and --after too"
     );
-    let keep_below = gated(&map, keep_below)?;
+    let keep_below = Since(keep_below);
     let cold = cold.zip(after_s);
-    let pool = pool.unwrap_or_else(|| name_of(&map, old.pool));
+    let pool = pool.unwrap_or_else(|| pool_name(&map, old.pool));
     change(&admin, PoolChange::PutClass { name: name.clone(), pool, cold, exists: true, keep_below }).await?;
     let text = format!("the class {name} is changed; its files are converted in the background");
     print_result(&cluster, json!({ "changed": name }), &text)

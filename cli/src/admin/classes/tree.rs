@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use files::units;
+use health::protection::pool_name;
 use rustix::io::Errno;
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -20,7 +21,6 @@ use wire::version::Added;
 
 use crate::admin::bricks::{WAITS, background, print_result};
 use crate::admin::pools::{ask, send};
-use crate::admin::status::pools::name_of;
 use crate::connect::connection::{Admin, ClusterOptions};
 use crate::term::progress::{Progress, ProgressLine};
 use crate::term::show::{self, Table, counted};
@@ -89,7 +89,7 @@ pub(super) async fn status(cluster: &ClusterOptions, path: &Path) -> Result<Exit
     let admin = Admin::of(cluster)?;
     let ino = inode(&admin, path).await?;
     let scan = TreeScan { cursor: TreeCursor::at(ino), action: ScanAction::Count, cold_until: None };
-    let mut line = ProgressLine::new("counting");
+    let line = ProgressLine::new("counting");
     let counts = walk(&admin, scan, |counts| line.show_text(|| examined(counts))).await;
     drop(line);
     print(&admin, cluster, path, ino, &counts.with_context(|| shown(path))?).await
@@ -111,7 +111,7 @@ pub(super) async fn apply(cluster: &ClusterOptions, path: &Path, ignores_age: bo
     admin.wait_through_restarts();
     let first = TreeScan { cursor: TreeCursor::at(ino), action: ScanAction::Retry, cold_until };
     let counts = until_converted(&admin, first).await.with_context(|| shown(path))?;
-    print(&admin, cluster, path, ino, &counts).await?;
+    _ = print(&admin, cluster, path, ino, &counts).await?;
     ensure!(
         counts.failed.files == 0,
         "{} could not be converted; `brickyard class apply` tries again",
@@ -129,7 +129,7 @@ pub(super) async fn apply(cluster: &ClusterOptions, path: &Path, ignores_age: bo
 
 /// Repeats the walk until no conversion is pending or can begin. Returns the counts of the last walk.
 async fn until_converted(admin: &Admin, mut scan: TreeScan) -> Result<ScanCounts> {
-    let (mut line, begun) = (ProgressLine::new("converting"), Instant::now());
+    let (line, begun) = (ProgressLine::new("converting"), Instant::now());
     let (mut progress, mut files_left, mut idle_since) = (Progress::default(), u64::MAX, None::<Instant>);
     loop {
         let show = |counts: &ScanCounts| {
@@ -203,7 +203,7 @@ impl Report<'_> {
     }
 
     fn pools(&self) -> impl Iterator<Item = (String, FileCount)> {
-        self.counts.pools.iter().map(|(pool, count)| (name_of(&self.map, *pool), *count))
+        self.counts.pools.iter().map(|(pool, count)| (pool_name(&self.map, *pool), *count))
     }
 
     fn as_json(&self) -> Value {
@@ -223,7 +223,7 @@ impl Report<'_> {
     fn as_text(&self) -> String {
         let from = self.from.as_ref().map(|dir| format!(", which is set on {dir}")).unwrap_or_default();
         let cold = self.class.cold.map(|cold| {
-            format!(", and after {} to {}", units::duration(cold.after_s), name_of(&self.map, cold.pool))
+            format!(", and after {} to {}", units::duration(cold.after_s), pool_name(&self.map, cold.pool))
         });
         let kept = super::kept_size(&self.class)
             .map(|bytes| format!(" unless the file is below {}", units::size(bytes)));
@@ -237,7 +237,7 @@ impl Report<'_> {
             "{} has the class {}{from}: data goes to the pool {}{}{}\n\n{table}",
             self.path,
             self.class.name,
-            name_of(&self.map, self.class.pool),
+            pool_name(&self.map, self.class.pool),
             cold.unwrap_or_default(),
             kept.unwrap_or_default()
         );

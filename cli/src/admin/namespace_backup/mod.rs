@@ -61,7 +61,7 @@ struct Verified {
 impl Verified {
     fn read(path: &Path) -> Result<Self> {
         let read = || {
-            let mut line = ProgressLine::new("verifying");
+            let line = ProgressLine::new("verifying");
             let contents = file::verify(path, &mut |bytes| line.show(bytes))?;
             let authority = Authority::from_pem(&contents.header.authority)?;
             if authority.cluster() != contents.map.cluster {
@@ -171,7 +171,7 @@ async fn copy(admin: &Admin, options: &BackupOptions, file: File, began: jiff::T
     let failed =
         || format!("cannot write the backup to {}; the earlier ones are unchanged", options.dest.display());
     let mut writer = Writer::new(file, &header).with_context(failed)?;
-    let (mut line, mut copied) = (ProgressLine::new("copying"), 0);
+    let (line, mut copied) = (ProgressLine::new("copying"), 0);
     for page in 0.. {
         match request(admin, BackupRequest::Read { snapshot, page }).await? {
             BackupReply::Page(bytes) if bytes.is_empty() => break,
@@ -193,12 +193,6 @@ async fn request(admin: &Admin, request: BackupRequest) -> Result<BackupReply> {
         Ok(ClusterReply::Backup(Added(reply))) => Ok(reply),
         Ok(_) => bail!("unexpected reply from the namespace"),
         Err(error) => match error.downcast_ref().and_then(CallError::status) {
-            // After its server has stopped, a read can reach one of 0.2.0.
-            Some(Status::Malformed) if request != BackupRequest::Begin => Ok(BackupReply::Expired),
-            Some(Status::Malformed) => bail!(
-                "the namespace's leader runs 0.2.0, which makes no backup while it serves: stop the server and copy its \
-                 directory with `cp -a`, or restart it with this release's program and try again"
-            ),
             Some(Status::NamespaceBehind) => {
                 bail!(
                     "the namespace was rolled back, and makes no backup until it has resumed: see `brickyard status`"

@@ -184,7 +184,7 @@ impl<'a> Staging<'a> {
     }
 
     fn restore_state(&self, backup: &Verified, name: &str) -> Result<Vec<String>> {
-        let mut line = ProgressLine::new("restoring");
+        let line = ProgressLine::new("restoring");
         namespace::backup::restore(&backup.path, &backup.contents, &self.path.join(name), &mut |bytes| {
             line.show(bytes)
         })

@@ -1,28 +1,21 @@
 //! The part of the status that describes pools, conversions and rebuilds.
 
-use dashboard::finding::Kind;
-use dashboard::storage::{self, Failures, Health, Jobs, Problem};
 use files::units;
+use health::bricks::is_unreported;
+use health::protection::{Health, Protection, in_words, pool_name};
 use serde_json::{Value, json};
 use wire::id::{ChainId, PoolId};
 use wire::job::RebuildStatus;
-use wire::map::{Chain, ClusterMap, Pool, Redundancy};
+use wire::map::{Chain, Pool, Redundancy};
 use wire::meta::{ClusterStatus, PoolStatus};
 
-use super::health::{Judgement, judge};
-use crate::admin::bricks::background;
-use crate::term::show::{Table, counted, plain};
-
-/// The name of a pool, or its number if it has been removed.
-pub(crate) fn name_of(map: &ClusterMap, pool: PoolId) -> String {
-    map.pool(pool).map_or_else(|| format!("#{}", pool.0), |pool| pool.name.to_owned())
-}
+use crate::term::show::{Table, counted};
 
 /// What follows the replicas of a chain that lacks one. It is empty in a cluster with one pool.
-pub(super) fn chain_remark(status: &ClusterStatus, health: &Judgement, chain: ChainId) -> String {
+pub(super) fn chain_remark(status: &ClusterStatus, health: &Protection, chain: ChainId) -> String {
     let map = &status.map;
     if status.jobs.incomplete.contains(&chain) {
-        return format!(" (pool {}; it lacks fragments or blocks)", name_of(map, chain.pool()));
+        return format!(" (pool {}; it lacks fragments or blocks)", pool_name(map, chain.pool()));
     }
     let is_decoded = health.chains.get(&chain) == Some(&Health::Degraded)
         && map.group_of(chain).is_some_and(|(group, _)| {
@@ -31,15 +24,8 @@ pub(super) fn chain_remark(status: &ClusterStatus, health: &Judgement, chain: Ch
         });
     match (map.has_pools(), is_decoded) {
         (false, _) => String::new(),
-        (true, false) => format!(" (pool {})", name_of(map, chain.pool())),
-        (true, true) => format!(" (pool {}; reads decode its fragments)", name_of(map, chain.pool())),
-    }
-}
-
-pub(crate) fn redundancy(redundancy: Redundancy) -> String {
-    match redundancy {
-        Redundancy::Copies(copies) => counted(copies, "copy", "copies"),
-        Redundancy::Coded { code, .. } => format!("{code} coding"),
+        (true, false) => format!(" (pool {})", pool_name(map, chain.pool())),
+        (true, true) => format!(" (pool {}; reads decode its fragments)", pool_name(map, chain.pool())),
     }
 }
 
@@ -50,7 +36,7 @@ fn space(status: &ClusterStatus, pool: PoolId) -> Option<&PoolStatus> {
 
 /// A pool's space, unless the leader still lacks the report of one of its bricks.
 fn known_space(status: &ClusterStatus, pool: PoolId) -> Option<&PoolStatus> {
-    let is_reported = status.map.bricks_for(pool).all(|brick| !super::is_unreported(status, brick.id));
+    let is_reported = status.map.bricks_for(pool).all(|brick| !is_unreported(status, brick.id));
     space(status, pool).filter(|_| is_reported)
 }
 
@@ -61,19 +47,15 @@ fn known_stored_bytes(status: &ClusterStatus, pool: PoolId) -> Option<u64> {
     known_space(status, pool).filter(|_| is_counted).map(|space| space.stored_bytes)
 }
 
-fn survives_as_text(status: &ClusterStatus, health: &Judgement, pool: PoolId) -> String {
+fn survives_as_text(status: &ClusterStatus, health: &Protection, pool: PoolId) -> String {
     match health.survives.get(&pool).copied() {
         None if status.map.chains_in(pool).all(Chain::is_lost) => "- (it has no chains)".to_owned(),
         None => "- (DATA UNAVAILABLE)".to_owned(),
-        Some(Failures { disks: 0, .. }) => "no disk".to_owned(),
-        Some(Failures { disks, hosts: 0 }) => format!("{}, but no machine", counted(disks, "disk", "disks")),
-        Some(Failures { disks, hosts }) => {
-            format!("{} or {}", counted(disks, "disk", "disks"), counted(hosts, "machine", "machines"))
-        }
+        Some(failures) => failures.to_string(),
     }
 }
 
-pub(crate) fn pool_as_json(status: &ClusterStatus, health: &Judgement, pool: &Pool<'_>) -> Value {
+pub(crate) fn pool_as_json(status: &ClusterStatus, health: &Protection, pool: &Pool<'_>) -> Value {
     let (copies, per_host) = match pool.redundancy {
         Redundancy::Copies(copies) => (Some(copies), None),
         Redundancy::Coded { per_host, .. } => (None, Some(per_host)),
@@ -95,26 +77,34 @@ pub(crate) fn pool_as_json(status: &ClusterStatus, health: &Judgement, pool: &Po
         "total_bytes": space.map(|space| space.total_bytes),
         "free_bytes": space.map(|space| space.free_bytes),
         "stored_bytes": known_stored_bytes(status, pool.id),
+        "survives_bricks": survives.map(|more| more.bricks),
         "survives_disks": survives.map(|more| more.disks),
         "survives_hosts": survives.map(|more| more.hosts),
     })
 }
 
 pub(crate) fn as_json(status: &ClusterStatus) -> Value {
-    let health = judge(status);
+    let health = Protection::of(status);
     status.map.all_pools().map(|pool| pool_as_json(status, &health, &pool)).collect()
 }
 
 /// The pools as a table.
 pub(crate) fn as_text(status: &ClusterStatus) -> String {
-    let health = judge(status);
-    let mut table =
-        Table::new(&["pool", "redundancy", "disks", ">bricks", ">stored", ">free", "survives the loss of"]);
+    let health = Protection::of(status);
+    let mut table = Table::new(&[
+        "pool",
+        "redundancy",
+        "disks",
+        ">bricks",
+        ">stored",
+        ">free",
+        "its data survives the loss of",
+    ]);
     for pool in status.map.all_pools() {
         let size = |bytes: Option<u64>| bytes.map_or("-".to_owned(), units::size);
         table.row([
             pool.name.to_owned(),
-            redundancy(pool.redundancy),
+            in_words(pool.redundancy),
             pool.disks.unwrap_or("any").to_owned(),
             status.map.bricks_for(pool.id).count().to_string(),
             size(known_stored_bytes(status, pool.id)),
@@ -123,45 +113,6 @@ pub(crate) fn as_text(status: &ClusterStatus) -> String {
         ]);
     }
     table.to_string()
-}
-
-/// What keeps conversions and rebuilds from ending.
-fn problems(status: &ClusterStatus) -> Vec<Problem> {
-    let (jobs, mut problems) = (&status.jobs, Vec::new());
-    for pool in status.map.all_pools() {
-        let own = || jobs.rebuilds.iter().filter(move |rebuild| rebuild.task.group.pool() == pool.id);
-        let layers = own().map(|rebuild| rebuild.undecodable_layers).max().unwrap_or(0);
-        let advice =
-            match status.map.chains_in(pool.id).all(|chain| chain.is_lost() || chain.head().is_some()) {
-                true => "restore or delete the files that `brickyard check` names",
-                false => "bring the missing bricks back, or give them up with --lose-data",
-            };
-        let undecodable =
-            (layers > 0).then(|| format!("it cannot decode {}; {advice}", counted(layers, "file", "files")));
-        if let Some(why) =
-            undecodable.or_else(|| own().find_map(|rebuild| rebuild.failure.as_deref().map(plain)))
-        {
-            let message = format!("a rebuild in the pool {} has failed: {why}", pool.name);
-            problems.push(Problem { kind: Kind::RebuildFailed, subject: pool.name.to_owned(), message });
-        }
-    }
-    let mut stalled = |subject: &str, message| {
-        problems.push(Problem { kind: Kind::JobsStalled, subject: subject.to_owned(), message });
-    };
-    if jobs.conversions_failed > 0 {
-        let files = counted(jobs.conversions_failed, "file", "files");
-        stalled(
-            "conversions",
-            format!("the conversion of {files} has failed; `brickyard class status DIR` says why"),
-        );
-    }
-    // A rebuild that could not decode everything pauses without a worker.
-    let needs_worker = jobs.rebuilds.iter().any(|rebuild| rebuild.undecodable_layers == 0);
-    let has_work = jobs.conversions_waiting > 0 || needs_worker;
-    if jobs.workers == 0 && has_work && !background::is_paused(&status.map) {
-        stalled("workers", "conversions or rebuilds wait for a brick server to start a worker".to_owned());
-    }
-    problems
 }
 
 /// It is empty while there is no work.
@@ -180,13 +131,13 @@ pub(super) fn jobs_as_text(status: &ClusterStatus) -> String {
             jobs.rebuilds.len() - copied.len()
         ));
     }
-    problems(status).into_iter().fold(text, |text, problem| text + &problem.message + "\n")
+    text
 }
 
 pub(super) fn jobs_as_json(status: &ClusterStatus) -> Value {
     let rebuild = |rebuild: &RebuildStatus| {
         json!({
-            "pool": name_of(&status.map, rebuild.task.group.pool()),
+            "pool": pool_name(&status.map, rebuild.task.group.pool()),
             "group": rebuild.task.group.0,
             "position": rebuild.task.position,
             "chain": rebuild.task.chain.0,
@@ -205,70 +156,12 @@ pub(super) fn jobs_as_json(status: &ClusterStatus) -> Value {
     })
 }
 
-/// For the dashboard and the health checks.
-pub(super) fn observed(status: &ClusterStatus, health: &Judgement) -> (Vec<storage::Pool>, Jobs) {
-    let pool = |pool: Pool<'_>| storage::Pool {
-        name: pool.name.to_owned(),
-        redundancy: redundancy(pool.redundancy),
-        disks: pool.disks.unwrap_or("any").to_owned(),
-        total_bytes: space(status, pool.id).map_or(0, |space| space.total_bytes),
-        free_bytes: space(status, pool.id).map_or(0, |space| space.free_bytes),
-        survives: health.survives.get(&pool.id).copied(),
-        is_degraded: health.of_pool(pool.id) != Health::Whole,
-    };
-    let jobs = Jobs {
-        conversions: status.jobs.conversions_waiting + status.jobs.conversions_running,
-        rebuilds: status.jobs.rebuilds.len() as u64,
-        problems: problems(status),
-    };
-    (status.map.all_pools().map(pool).collect(), jobs)
-}
-
 #[cfg(test)]
-pub(crate) mod tests {
-    use std::collections::BTreeMap;
-
-    use wire::coded::Code;
-    use wire::id::{BootId, BrickId, ChainEpoch, ClusterId, GroupId, NodeId, StoreId};
-    use wire::map::{BrickInfo, Group, PoolRecord, Replica, ReplicaState};
-    use wire::net::Endpoint;
+mod tests {
+    use health::testing::{FRAGMENTS, SINGLE, map_without};
+    use wire::id::BrickId;
 
     use super::*;
-    use crate::admin::status::tests::of;
-
-    pub(crate) const CODE: Code = Code { data: 2, parity: 1 };
-    pub(crate) const GROUP: GroupId = GroupId(1_000_001);
-    /// The chain at each position of [`GROUP`]. It is on the brick with the number of its position.
-    pub(crate) const FRAGMENTS: [ChainId; 3] = [ChainId(1_000_001), ChainId(1_000_002), ChainId(1_000_003)];
-    /// A chain of the default pool, on brick 3.
-    pub(crate) const SINGLE: ChainId = ChainId(1);
-
-    /// A default pool with one copy, and a pool `archive` with one group. The bricks `down` are dead.
-    pub(crate) fn map_without(down: &[u32]) -> ClusterMap {
-        let (mut map, pool) = (ClusterMap::new(ClusterId([1; 16]), 1), GROUP.pool());
-        for (brick, id) in (0..).map(BrickId).zip(FRAGMENTS.into_iter().chain([SINGLE])) {
-            let alive = !down.contains(&brick.0);
-            let info = BrickInfo {
-                id: brick,
-                store: StoreId([0; 16]),
-                node: NodeId([0; 16]),
-                host: format!("h{brick}"),
-                endpoint: Endpoint::Memory(1),
-                boot: BootId(1),
-                alive,
-            };
-            let state = if alive { ReplicaState::Serving } else { ReplicaState::LastServing };
-            map.bricks.insert(brick, info);
-            map.chains
-                .insert(id, Chain { id, epoch: ChainEpoch(1), members: vec![Replica { brick, state }] });
-        }
-        map.add_table(vec![SINGLE]);
-        let coded = Redundancy::Coded { code: CODE, per_host: 1 };
-        map.pools.records.insert(pool, PoolRecord::new(pool, "archive".to_owned(), None, coded));
-        let group = Group { id: GROUP, epoch: 1, chains: FRAGMENTS.to_vec(), rebuilds: BTreeMap::new() };
-        map.pools.groups.insert(GROUP, group);
-        map
-    }
 
     #[test]
     fn fragments_are_judged_by_their_group() {
@@ -277,11 +170,11 @@ pub(crate) mod tests {
             (&[1][..], "degraded", "no disk"),
             (&[0, 2][..], "unavailable", "(DATA UNAVAILABLE)"),
         ] {
-            let mut status = of(map_without(down));
+            let mut status = ClusterStatus::of(map_without(down));
             status.down_ms = down.iter().map(|brick| (BrickId(*brick), 1000)).collect();
             assert_eq!((health(&status), as_json(&status)[1]["health"].as_str()), (word, Some(word)));
             assert!(as_text(&status).trim_end().ends_with(survives), "{}", as_text(&status));
-            let remarks = FRAGMENTS.map(|id| chain_remark(&status, &judge(&status), id)).concat();
+            let remarks = FRAGMENTS.map(|id| chain_remark(&status, &Protection::of(&status), id)).concat();
             assert_eq!(remarks.contains("(pool archive; reads decode"), word == "degraded", "{remarks}");
             let notes = crate::admin::status::bricks_as_text(&status);
             assert_eq!(notes.contains("bring it back"), word == "unavailable", "{notes}");
@@ -291,7 +184,7 @@ pub(crate) mod tests {
     /// A new leader first has no reports, then the bricks' heartbeats, and last their counts of bytes.
     #[test]
     fn unreported_space_is_not_shown_as_zero() {
-        let mut status = of(map_without(&[]));
+        let mut status = ClusterStatus::of(map_without(&[]));
         let empty = PoolStatus {
             pool: PoolId::DEFAULT,
             total_bytes: 0,
@@ -317,12 +210,12 @@ pub(crate) mod tests {
     }
 
     fn health(status: &ClusterStatus) -> &'static str {
-        judge(status).condition.name()
+        crate::verdict::of_filesystem(status).of_copies().name()
     }
 
     #[test]
     fn lost_chain_is_not_waited_for() {
-        let mut status = of(map_without(&[3]));
+        let mut status = ClusterStatus::of(map_without(&[3]));
         assert_eq!(health(&status), "unavailable");
         for (id, word) in [(SINGLE, "healthy"), (FRAGMENTS[0], "degraded")] {
             status.map.chains.entry(id).and_modify(|chain| chain.members.clear());

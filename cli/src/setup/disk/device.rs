@@ -2,9 +2,11 @@
 //!
 //! 1. A device is empty if it has no signature, partition or user, and all samples of it are zeros.
 //! 2. Before `mkfs` starts, the last sector gets a claim with the new UUID. The filesystem ends before that sector.
-//! 3. A filesystem is ours if the claim or our line in `/etc/fstab` has its UUID. It is never formatted again.
+//! 3. A filesystem is ours if the claim or our line in `/etc/fstab` has its UUID, or if it holds a server. It is never
+//!    formatted again.
 //! 4. `mkfs` writes the superblock last. A claimed device without one is formatted again, but only if its samples have
 //!    data nowhere except in the blocks that `mkfs` writes.
+//! 5. An encrypted device has the same claim, and the UUID is that of its LUKS header.
 
 use std::fs::{self, File};
 use std::io::{Seek, SeekFrom};
@@ -16,6 +18,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use rustix::fs::{MemfdFlags, OFlags, major, memfd_create, minor};
 
+use super::Formatting;
+use super::content::Content;
+use super::luks::{self, Luks};
 use crate::setup::fstab::Line;
 use crate::setup::step;
 
@@ -37,13 +42,36 @@ const REMEDY_FOR_DATA: &str = "give an empty device, or mount a filesystem and g
 pub struct Device {
     path: PathBuf,
     bytes: u64,
-    /// The UUID that its filesystem has, or will get.
+    /// The UUID that it has, or will get.
     uuid: String,
+    is_encrypted: bool,
+    /// Whether it has never been mounted.
+    is_new: bool,
+    may_overwrite: bool,
+    pub(super) content: Content,
+}
+
+/// One line for each signature of a filesystem, a partition table, RAID, LVM, swap or encryption.
+fn signatures(path: &Path, columns: &str) -> Result<String> {
+    let words = ["wipefs", "--no-act", "--noheadings", "--output", columns].map(Path::new);
+    step::output(words.into_iter().chain([path]))
+}
+
+/// The type and the UUID of a device that has ext4 or LUKS, and nothing else.
+fn signature(path: &Path) -> Result<Option<(String, String)>> {
+    let listed = signatures(path, "TYPE,UUID")?;
+    let mut lines = Vec::from_iter(listed.lines().map(|line| Vec::from_iter(line.split_whitespace())));
+    // LUKS has two headers.
+    lines.dedup();
+    Ok(match lines.concat()[..] {
+        [kind @ ("ext4" | luks::SIGNATURE), uuid] => Some((kind.to_owned(), uuid.to_owned())),
+        _ => None,
+    })
 }
 
 impl Device {
-    /// Accepts a device that is ours, or that may be formatted. It only reads.
-    pub(super) fn inspect(path: &Path, table: &[Line], may_format: bool) -> Result<Device> {
+    /// A device that is taken to be empty, with the UUID of its claim.
+    fn open(path: &Path, formatting: Formatting) -> Result<Device> {
         let mut file = File::open(path).context("cannot read it")?;
         let bytes = file.seek(SeekFrom::End(0))?;
         ensure!(
@@ -51,42 +79,118 @@ impl Device {
             "it has less than {} MiB: give a larger device",
             SMALLEST_DEVICE / MIB
         );
-        let mut device = Device { path: path.to_owned(), bytes, uuid: String::new() };
-        let claim = device.claim(&file)?;
-        if let Some(uuid) = device.ext4_uuid()? {
-            device.uuid = uuid;
-            let is_listed = table.iter().any(|line| line.is_ours() && line.source == device.fstab_source());
-            if is_listed || claim.as_ref() == Some(&device.uuid) {
-                return Ok(device);
-            }
-        }
-        device.uuid = claim.map_or_else(random_uuid, Ok)?;
-        device.open_empty(false)?;
-        ensure!(may_format, "it has no filesystem: add --format to create one");
-        step::output(["mkfs.ext4", "-V"]).context("install the package e2fsprogs")?;
+        let mut device = Device {
+            path: path.to_owned(),
+            bytes,
+            uuid: String::new(),
+            is_encrypted: formatting.encrypt,
+            is_new: true,
+            may_overwrite: formatting.overwrite,
+            content: Content::default(),
+        };
+        device.uuid = device.claim(&file)?.map_or_else(random_uuid, Ok)?;
         Ok(device)
     }
 
+    /// The device, if it is ours. It opens an encrypted one, and writes nothing.
+    pub(super) fn recognise(path: &Path, table: &[Line], formatting: Formatting) -> Result<Option<Device>> {
+        let Some((kind, uuid)) = signature(path)? else { return Ok(None) };
+        let empty = Device::open(path, formatting)?;
+        let mut device =
+            Device { is_new: empty.uuid == uuid, uuid, is_encrypted: kind == luks::SIGNATURE, ..empty };
+        if !device.is_new {
+            if let Some(luks) = device.luks() {
+                ensure!(
+                    Path::new(&luks.key()).exists(),
+                    "it is encrypted, and this host lacks its key: restore {}, or give up its data with `wipefs --all {}` \
+                     and add --format --overwrite",
+                    luks.key(),
+                    path.display()
+                );
+                luks.open()?;
+            }
+            device.content = Content::read(&device.filesystem())?;
+        }
+        if !device.is_new && !table.iter().any(|line| line.is_ours() && line.source == device.fstab_source())
+        {
+            if device.content.brick.is_none() && device.content.server.is_none() {
+                return Ok(None);
+            }
+            open_exclusively(&device.filesystem(), false)?;
+        }
+        ensure!(
+            device.is_encrypted || !formatting.encrypt,
+            "it is formatted already, without encryption: leave out --encrypt"
+        );
+        Ok(Some(device))
+    }
+
+    /// Accepts a device that is ours, or that may be formatted. It only reads.
+    pub(super) fn inspect(path: &Path, table: &[Line], formatting: Formatting) -> Result<Device> {
+        if let Some(device) = Device::recognise(path, table, formatting)? {
+            return Ok(device);
+        }
+        let device = Device::open(path, formatting)?;
+        device.open_empty(false)?;
+        ensure!(formatting.format, "it has no filesystem: add --format to create one");
+        step::output(["mkfs.ext4", "-V"]).context("install the package e2fsprogs")?;
+        if formatting.encrypt {
+            luks::check_programs()?;
+        }
+        Ok(device)
+    }
+
+    pub(super) fn luks(&self) -> Option<Luks> {
+        self.is_encrypted.then(|| Luks { device: self.path.clone(), uuid: self.uuid.clone() })
+    }
+
+    /// The device that has the filesystem.
+    pub(super) fn filesystem(&self) -> PathBuf {
+        self.luks().map_or_else(|| self.path.clone(), |luks| luks.mapping())
+    }
+
     pub(super) fn fstab_source(&self) -> String {
-        format!("UUID={}", self.uuid)
+        self.luks().map_or_else(|| format!("UUID={}", self.uuid), |luks| luks.mapping().display().to_string())
     }
 
     pub fn is_formatted(&self) -> Result<bool> {
-        Ok(self.ext4_uuid()?.as_ref() == Some(&self.uuid))
+        Ok(!self.is_new
+            || self.filesystem().exists()
+                && signature(&self.filesystem())?
+                    .is_some_and(|(_, uuid)| self.is_encrypted || uuid == self.uuid))
+    }
+
+    /// The shell line that [`Device::format`] stands for.
+    pub fn format_line(&self) -> String {
+        let commands =
+            self.luks().map(|luks| luks.format_command()).into_iter().chain([self.format_command()]);
+        Vec::from_iter(commands.map(step::shell_line)).join(" && ")
     }
 
     pub fn format_command(&self) -> Vec<String> {
-        self.mkfs(self.path.display().to_string(), "nodiscard")
+        self.mkfs(self.filesystem().display().to_string(), "nodiscard")
     }
 
     fn mkfs(&self, path: String, extended: &str) -> Vec<String> {
-        let words = ["mkfs.ext4", "-q", "-b", "4096", "-m", "0", "-E", extended, "-U", &self.uuid];
-        words.map(str::to_owned).into_iter().chain([path, format!("{}m", self.bytes / MIB - 1)]).collect()
+        // Two devices must not have one UUID.
+        let (uuid, header_mib) =
+            if self.is_encrypted { ("random", luks::HEADER_MIB) } else { (&*self.uuid, 0) };
+        let words = ["mkfs.ext4", "-q", "-b", "4096", "-m", "0", "-E", extended, "-U", uuid];
+        words
+            .map(str::to_owned)
+            .into_iter()
+            .chain([path, format!("{}m", self.bytes / MIB - 1 - header_mib)])
+            .collect()
     }
 
     /// Checks the device again, claims it and formats it.
     pub fn format(&self) -> Result<()> {
-        self.write_last_sector(self.open_empty(true)?, &format!("{CLAIM_PREFIX}{}", self.uuid))?;
+        let has_header =
+            self.is_encrypted && signature(&self.path)?.is_some_and(|(_, uuid)| uuid == self.uuid);
+        if !has_header {
+            self.write_last_sector(self.open_empty(true)?, &format!("{CLAIM_PREFIX}{}", self.uuid))?;
+        }
+        self.luks().map_or(Ok(()), |luks| luks.create())?;
         step::output(self.format_command()).map(drop)
     }
 
@@ -112,19 +216,6 @@ impl Device {
         Ok(text.trim_end_matches('\0').strip_prefix(CLAIM_PREFIX).filter(is_uuid).map(str::to_owned))
     }
 
-    /// One line for each signature of a filesystem, a partition table, RAID, LVM, swap or encryption.
-    fn signatures(&self, columns: &str) -> Result<String> {
-        let words = ["wipefs", "--no-act", "--noheadings", "--output", columns].map(Path::new);
-        step::output(words.into_iter().chain([&*self.path]))
-    }
-
-    fn ext4_uuid(&self) -> Result<Option<String>> {
-        Ok(match self.signatures("TYPE,UUID")?.split_whitespace().collect::<Vec<_>>()[..] {
-            ["ext4", uuid] => Some(uuid.to_owned()),
-            _ => None,
-        })
-    }
-
     /// Opens the device exclusively, if it holds nothing.
     fn open_empty(&self, for_writing: bool) -> Result<File> {
         let number = self.path.metadata()?.rdev();
@@ -133,21 +224,21 @@ impl Device {
             ensure!(!entry?.path().join("partition").exists(), "it has partitions: {REMEDY_FOR_DATA}");
         }
         ensure!(fs::read(in_sys.join("ro"))?.starts_with(b"0"), "it is read-only: give another device");
-        let mut options = File::options();
-        options.read(true).write(for_writing).custom_flags(OFlags::EXCL.bits().cast_signed());
-        // A mount, swap, RAID, LVM and multipath all hold their devices exclusively.
-        let file = after_probes(|| {
-            options.open(&self.path).context("it is mounted or in use: see `lsblk`, and give another")
-        })?;
-        if let Some(kind) = self.signatures("TYPE")?.split_whitespace().next() {
+        let file = open_exclusively(&self.path, for_writing)?;
+        if let Some(kind) = signatures(&self.path, "TYPE")?.split_whitespace().next() {
             bail!("it has a signature of {kind}, and only an empty device is formatted: {REMEDY_FOR_DATA}");
         }
         after_probes(|| match process_that_has_open(number)? {
             Some(pid) => bail!("process {pid} has it open: wait for that process, or give another device"),
             None => Ok(()),
         })?;
-        if let Some(offset) = self.first_foreign_block(&file).context("cannot read it")? {
-            bail!("it has data near byte {offset}, and only an empty device is formatted: {REMEDY_FOR_DATA}");
+        if !self.may_overwrite
+            && let Some(offset) = self.first_foreign_block(&file).context("cannot read it")?
+        {
+            bail!(
+                "it has data near byte {offset}, and only an empty device is formatted: give another, or add --overwrite if \
+                 it is a new volume that reads as random bytes"
+            );
         }
         Ok(file)
     }
@@ -160,7 +251,8 @@ impl Device {
         let ends = (0..MIB_AT_EACH_END).chain(count - MIB_AT_EACH_END..count);
         let spread = (0..SAMPLES.min(count)).map(|index| index * count / SAMPLES.min(count));
         let is_zero = |block: &[u8]| *block == [0; BLOCK_BYTES][..block.len()];
-        for start in ends.chain(spread).map(|mib| mib * MIB) {
+        let first = if is_claimed && self.is_encrypted { luks::HEADER_MIB } else { 0 };
+        for start in ends.chain(spread).filter(|mib| *mib >= first).map(|mib| mib * MIB) {
             let mut sample = vec![0; usize::try_from(MIB.min(end - start))?];
             let mut written = sample.clone();
             file.read_exact_at(&mut sample, start)?;
@@ -182,6 +274,13 @@ impl Device {
         model.write_all_at(&[0; BLOCK_BYTES], 0)?;
         Ok(model)
     }
+}
+
+/// A mount, swap, RAID, LVM and multipath all hold their devices exclusively.
+fn open_exclusively(path: &Path, for_writing: bool) -> Result<File> {
+    let mut options = File::options();
+    options.read(true).write(for_writing).custom_flags(OFlags::EXCL.bits().cast_signed());
+    after_probes(|| options.open(path).context("it is mounted or in use: see `lsblk`, and give another"))
 }
 
 /// Repeats a check that fails while another program has the device open, for up to [`LONGEST_PROBE`].

@@ -65,7 +65,8 @@ const CLUSTER: ClusterId = ClusterId([7; 16]);
 
 fn inspect_in(dir: &Path, table: &[Line], paths: &[PathBuf], may_format: bool) -> Result<Vec<Disk>> {
     let host = Host { root: dir.join("srv"), table: table.to_vec() };
-    let wanted = Wanted { paths, may_format, cluster: Some(CLUSTER), mount: &dir.join("mnt") };
+    let formatting = Formatting { format: may_format, ..Formatting::default() };
+    let wanted = Wanted { paths, formatting, cluster: Some(CLUSTER), mount: &dir.join("mnt") };
     let mut problems = Problems::default();
     let disks = host.inspect(&wanted, &mut problems);
     problems.finish().map(|()| disks)
@@ -106,34 +107,6 @@ fn a_large_device_is_sampled_at_its_end() {
     let disk = Loop::new("4T");
     disk.sh(&write_at((4 << 40) - (9 << 20)));
     assert!(disk.inspect(&[], true).unwrap_err().to_string().contains("has data"));
-}
-
-#[test]
-fn an_empty_device_needs_the_option_no_user_and_one_name() {
-    if lacks_root() {
-        return;
-    }
-    let disk = Loop::new("64M");
-    assert!(disk.inspect(&[], false).unwrap_err().to_string().contains("add --format"));
-
-    let exclusive = rustix::fs::open(&disk.path, OFlags::EXCL | OFlags::CLOEXEC, 0.into());
-    disk.is_refused_and_unchanged("in use");
-    drop(exclusive);
-    let open = std::fs::File::open(&disk.path).unwrap();
-    let mut user = Command::new("cat").stdin(Stdio::piped()).stderr(open).spawn().unwrap();
-    disk.is_refused_and_unchanged("has it open");
-    user.wait().unwrap();
-
-    disk.sh("ln -s $0 link; cp -a $0 node");
-    for alias in ["link", "node"] {
-        let paths = [disk.path.clone(), disk.dir.path().join(alias)];
-        let error = inspect_in(disk.dir.path(), &[], &paths, true).unwrap_err().to_string();
-        assert!(error.contains("give each disk once"), "{error}");
-    }
-
-    let device = disk.device();
-    disk.sh(&write_at(5 << 20));
-    assert!(device.format().unwrap_err().to_string().contains("has data"), "data after the check");
 }
 
 /// udev, `blkid`, `smartd` and `losetup` open a device for a moment. multipath's probe opens it exclusively.
@@ -238,5 +211,37 @@ fn directories_keep_their_names() {
     ] {
         let error = run(&[], given).unwrap_err().to_string();
         assert!(error.contains(words), "{given:?}: {error}");
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn an_empty_device_needs_the_option_no_user_and_one_name() {
+        if lacks_root() {
+            return;
+        }
+        let disk = Loop::new("64M");
+        assert!(disk.inspect(&[], false).unwrap_err().to_string().contains("add --format"));
+
+        let exclusive = rustix::fs::open(&disk.path, OFlags::EXCL | OFlags::CLOEXEC, 0.into());
+        disk.is_refused_and_unchanged("in use");
+        drop(exclusive);
+        let open = std::fs::File::open(&disk.path).unwrap();
+        let mut user = Command::new("cat").stdin(Stdio::piped()).stderr(open).spawn().unwrap();
+        disk.is_refused_and_unchanged("has it open");
+        user.wait().unwrap();
+
+        disk.sh("ln -s $0 link; cp -a $0 node");
+        for alias in ["link", "node"] {
+            let paths = [disk.path.clone(), disk.dir.path().join(alias)];
+            let error = inspect_in(disk.dir.path(), &[], &paths, true).unwrap_err().to_string();
+            assert!(error.contains("give each disk once"), "{error}");
+        }
+
+        let device = disk.device();
+        disk.sh(&write_at(5 << 20));
+        assert!(device.format().unwrap_err().to_string().contains("has data"), "data after the check");
     }
 }

@@ -5,14 +5,13 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, ensure};
 use files::layout::Layout;
 use files::names;
-use nodes::Site;
 use nodes::inventory::Inventory;
+use nodes::{Site, hold};
 
-use super::{disable, is_in_use};
 use crate::node_admin::own_host;
-use crate::setup::present::Present;
+use crate::setup::present::{Present, is_mounted};
 use crate::setup::step::{self, Step, shell_line};
-use crate::setup::units::{AGENT, DASHBOARD, MASTER, NODE};
+use crate::setup::units::{AGENT, DASHBOARD, MASTER, NODE, disable, is_in_use};
 
 /// # Errors
 /// Jobs or VMs run here, or that cannot be known. Or a process uses the mount.
@@ -66,14 +65,16 @@ pub fn forced_steps(present: &Present) -> Vec<Step> {
     steps
 }
 
-fn is_mounted(target: &Path) -> Result<bool> {
-    Ok(files::mounts::read()?.iter().any(|mount| mount.is_brickyard() && mount.path == target))
-}
-
 /// Removes the host from the inventory and from the scheduler.
 fn forget_host(root: &Path, host: &str, is_node: bool) -> Result<Vec<Step>> {
     let shown = root.display().to_string();
     let mut steps = Vec::new();
+    if root.join("jobs").exists() {
+        let (root, host) = (root.to_owned(), host.to_owned());
+        steps.push(Step::call(format!("qmod -e '*@{host}'"), move || {
+            hold::follow(&Site::open(&root)?, &host, None)
+        }));
+    }
     if is_node {
         steps.push(Step::command(["brickyard", "node", "remove", &own_host(), "--root", &shown]));
     }

@@ -7,12 +7,11 @@ use files::units::size;
 use namespace::bricks::replicated::desired_state::obstacle_to_drain;
 use wire::id::{BrickId, NodeId};
 use wire::map::BrickInfo;
-use wire::meta::{ClusterStatus, ServerInfo};
+use wire::meta::{ClusterStatus, ServerInfo, SessionStatus};
 use wire::net::Credential;
 
 use crate::admin::bricks;
 use crate::connect::connection::{self, Admin};
-use crate::connect::quorum;
 use crate::setup::present::Present;
 use crate::setup::step::{Step, shell_line};
 
@@ -21,11 +20,13 @@ pub struct Storage {
     status: ClusterStatus,
     bricks: Vec<BrickId>,
     server: Option<ServerInfo>,
+    /// The names under which the cluster can know this host's mounts.
+    names: Vec<String>,
 }
 
 impl Storage {
     pub fn new(status: ClusterStatus, present: &Present, own: &[Credential]) -> Storage {
-        let address = present.listen().map(|listen| listen.ip());
+        let address = present.address();
         // The address finds a brick whose disk is dead.
         let is_own = |brick: &&BrickInfo| {
             own.iter().any(|own| own.identity().node == brick.node)
@@ -35,12 +36,22 @@ impl Storage {
         Storage {
             bricks: status.map.bricks.values().filter(is_own).map(|brick| brick.id).collect(),
             server: status.servers.iter().find(|server| Some(server.id) == id).copied(),
+            names: present
+                .former_name()
+                .map(str::to_owned)
+                .into_iter()
+                .chain([files::names::hostname()])
+                .collect(),
             status,
         }
     }
 
-    pub fn is_revoked(&self, node: NodeId) -> bool {
-        self.status.map.revoked.contains(&node)
+    /// Whether a credential is valid, and no other host uses it. A clone that has not run `join` uses those of its original.
+    pub fn may_revoke(&self, node: NodeId) -> bool {
+        let is_other = |session: &SessionStatus| {
+            session.is_alive && *session.credential == Some(node) && !self.names.contains(&session.host)
+        };
+        !self.status.map.revoked.contains(&node) && !self.status.sessions.iter().any(is_other)
     }
 
     /// # Errors
@@ -96,7 +107,7 @@ impl Storage {
         let servers = &self.status.servers;
         let others = servers.iter().copied().filter(|server| server.votes && server.id != own.id);
         let (unwell, well): (Vec<_>, Vec<_>) =
-            others.partition(|server| quorum::is_unhealthy(servers, server));
+            others.partition(|server| health::servers::is_unhealthy(servers, server));
         match well.first() {
             Some(successor) if well.len() > unwell.len() => Ok(*successor),
             None if unwell.is_empty() => bail!(
@@ -160,7 +171,7 @@ mod tests {
 
     /// The first of three servers. Each brick stores 60 bytes and has 70 free. One chain is on the first two.
     fn first_of_three() -> Storage {
-        let mut status = crate::admin::status::tests::of(ClusterMap::new(ClusterId([1; 16]), 2));
+        let mut status = ClusterStatus::of(ClusterMap::new(ClusterId([1; 16]), 2));
         status.bricks.clear();
         for number in 0..3 {
             let id = BrickId(number);
@@ -191,7 +202,7 @@ mod tests {
         let members = [0, 1].map(|brick| Replica { brick: BrickId(brick), state: ReplicaState::Serving });
         let chain = Chain { id: ChainId(0), epoch: ChainEpoch(1), members: members.into() };
         status.map.chains.insert(chain.id, chain);
-        Storage { bricks: vec![BrickId(0)], server: Some(status.servers[0]), status }
+        Storage { names: Vec::new(), bricks: vec![BrickId(0)], server: Some(status.servers[0]), status }
     }
 
     #[test]

@@ -17,9 +17,12 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use fs_client::volume::Volume;
 use serde_json::json;
+use trees::compare::is_unchanged;
+use trees::{Cursor, Node, check_depth};
 use wire::meta::volume::{Difference, EntryChange, InodeChange, SnapshotInfo};
 use wire::meta::{Attr, FileKind, Name};
 
+use super::in_use::hold_during;
 use super::{find, parse_name, paths, require_access};
 use crate::term::errors;
 use crate::user::volume::{self, entry_path, relative, shown};
@@ -107,14 +110,16 @@ pub(super) fn run(options: &Options) -> Result<ExitCode> {
         "{:?} is the newer snapshot; give the older one first",
         from.name
     );
-    let (lines, is_complete) = match &to {
-        Some(to) if can_ask_cluster(&volume) => (from_cluster(&volume, &from, to, &top)?, true),
+    let used = Vec::from_iter(to.iter().chain([&from]).map(|snapshot| (&volume, snapshot.id)));
+    let (lines, is_complete) = hold_during("diff", &used, || match &to {
+        Some(to) if can_ask_cluster(&volume) => Ok((from_cluster(&volume, &from, to, &top)?, true)),
         _ => {
             to.iter().chain([&from]).try_for_each(|snapshot| require_access(&volume, &snapshot.name))?;
-            let new = to.map_or_else(|| volume.path().to_owned(), |to| volume.snapshot_path(&to.name));
-            walk([&volume.snapshot_path(&from.name), &new], &top)?
+            let new =
+                to.as_ref().map_or_else(|| volume.path().to_owned(), |to| volume.snapshot_path(&to.name));
+            walk([&volume.snapshot_path(&from.name), &new], &top)
         }
-    };
+    })?;
     let lines = lines.iter().filter(|line| line.touches(&top));
     if options.json {
         println!(
@@ -216,9 +221,11 @@ fn from_cluster(
         }
     }
     let root = volume.raw_path(&to.name);
+    let mut cursor = Cursor::new(&Node::directory(&root)?)?;
     while let Some((path, inode, is_directory)) = added.pop() {
         if all.add(path.clone(), inode, is_directory) {
-            let entries = list(&root.join(&path)).with_context(|| format!("cannot list {}", shown(&path)))?;
+            let entries =
+                list_below(&mut cursor, &path).with_context(|| format!("cannot list {}", shown(&path)))?;
             added
                 .extend(entries.into_iter().map(|(name, meta)| (path.join(name), meta.ino(), meta.is_dir())));
         }
@@ -247,15 +254,19 @@ fn walk(roots: [&Path; 2], top: &Path) -> Result<(BTreeSet<Line>, bool)> {
         old.as_ref().or(new.as_ref()).with_context(|| format!("neither side has {}", printed(top)))?.dev();
     let (mut lines, mut is_complete, mut pending) =
         (BTreeSet::new(), true, vec![(top.to_owned(), [old, new])]);
+    // Symbolic links above `top` are followed, as in `look_up`.
+    let mut cursors = roots.map(|root| Cursor::new(&Node::directory(&root.join(top))?));
     while let Some((path, sides)) = pending.pop() {
         lines.extend(compare(&sides).into_iter().map(|(change, is_directory)| Line {
             path: path.clone(),
             change,
             is_directory,
         }));
-        let entries = |side: usize| match &sides[side] {
-            Some(meta) if meta.is_dir() && meta.dev() == device => list(&roots[side].join(&path)),
-            _ => Ok(BTreeMap::new()),
+        let mut entries = |side: usize| match (&sides[side], &mut cursors[side]) {
+            (Some(meta), _) if !meta.is_dir() || meta.dev() != device => Ok(BTreeMap::new()),
+            (None, _) => Ok(BTreeMap::new()),
+            (Some(_), Ok(cursor)) => list_below(cursor, path.strip_prefix(top).unwrap_or(&path)),
+            (Some(_), Err(error)) => Err(error.kind().into()),
         };
         match entries(0).and_then(|old| Ok((old, entries(1)?))) {
             Ok((old, mut new)) => {
@@ -286,23 +297,18 @@ fn compare(sides: &[Option<Metadata>; 2]) -> Vec<(Change, bool)> {
     }
 }
 
-/// Whether two views show one inode in one state. Every change advances the change time.
-pub(super) fn is_unchanged(old: &Metadata, new: &Metadata) -> bool {
-    let times = |meta: &Metadata| (meta.ctime(), meta.ctime_nsec(), meta.mtime(), meta.mtime_nsec());
-    short_number(old) == short_number(new) && old.len() == new.len() && times(old) == times(new)
-}
-
-/// The part of `st_ino` that an inode has in the live volume and in every view of a snapshot.
-pub(super) fn short_number(meta: &Metadata) -> u32 {
-    meta.ino() as u32
-}
-
 /// A virtual `.snapshots` counts as missing. Symbolic links above the last name are followed.
 fn look_up(root: &Path, path: &Path) -> io::Result<Option<Metadata>> {
     unless_missing(match paths::open_below(root, path) {
         Err(error) if error.kind() == ErrorKind::NotADirectory => root.join(path).symlink_metadata(),
         opened => opened.map(|node| node.meta),
     })
+}
+
+fn list_below(cursor: &mut Cursor, path: &Path) -> io::Result<BTreeMap<OsString, Metadata>> {
+    check_depth(path).map_err(io::Error::other)?;
+    let directory = cursor.open(path)?;
+    list(&directory.handle())
 }
 
 fn list(dir: &Path) -> io::Result<BTreeMap<OsString, Metadata>> {

@@ -4,6 +4,7 @@
 //! [`versions`] lists the snapshots in which a file differs. [`paths`] finds a user's path in a snapshot.
 
 mod diff;
+mod in_use;
 mod paths;
 mod restore;
 mod rollback;
@@ -11,6 +12,7 @@ mod space;
 mod versions;
 
 use std::io::ErrorKind;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -22,6 +24,7 @@ use files::{units, users};
 use fs_client::volume::Volume;
 use queue::job_snapshots;
 use serde_json::{Value, json};
+use trees::Node;
 use wire::meta::Name;
 use wire::meta::volume::{MAX_SNAPSHOT_NAME_BYTES, Schedule, SnapshotInfo, SnapshotKind};
 
@@ -175,6 +178,29 @@ pub fn run(command: Command) -> Result<ExitCode> {
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Does the work of a command that reads a node, and holds the snapshot if the node lies in one.
+pub(super) fn hold_if_inside<T>(command: &str, node: &Node, work: impl FnOnce() -> Result<T>) -> Result<T> {
+    let path = node.real_path()?;
+    let entered = path.ancestors().filter_map(|path| path.parent().zip(path.file_name()));
+    for (directory, name) in entered.filter(|(directory, _)| Node::is_snapshot_dir(directory)) {
+        let volume = Volume::containing(directory.parent().unwrap_or(directory))?;
+        if let Some(volume) = volume
+            && let Ok(snapshot) = volume.snapshot(&Name::new(name.as_bytes().to_vec())?)
+        {
+            return in_use::hold_during(command, &[(&volume, snapshot.id)], work);
+        }
+    }
+    work()
+}
+
+/// The JSON of one of a directory's attributes `user.brickyard.usage` and `user.brickyard.quota*`.
+fn figures(directory: &Node, name: &str) -> Result<Value> {
+    let mut value = [0_u8; 256];
+    let length = rustix::fs::getxattr(directory.handle(), format!("user.brickyard.{name}"), &mut value[..])
+        .with_context(|| format!("cannot read the {name}"))?;
+    Ok(serde_json::from_slice(&value[..length])?)
 }
 
 fn find(volume: &Volume, name: &Name) -> Result<SnapshotInfo> {

@@ -13,8 +13,8 @@ use fs_client::volume::Volume;
 use rustix::fs::{CWD, Mode};
 use wire::meta::Name;
 
-use crate::user::clone::Node;
 use crate::user::volume::{self, shown};
+use trees::Node;
 
 /// The most symbolic links in one path, as in Linux.
 const MAX_LINKS: u32 = 40;
@@ -109,7 +109,7 @@ impl Found {
         if let Some(found) = Found::at(top, below.to_owned())? {
             return Ok(Some(found));
         }
-        let Some(step) = volume.path_from_directory(name, is_raw) else { return Ok(None) };
+        let step = Volume::path_from_directory(name, is_raw);
         let device = volume.path().metadata()?.dev();
         for ancestor in below.ancestors().skip(1) {
             // Only a directory that the user may search has `.`.

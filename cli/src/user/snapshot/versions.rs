@@ -4,7 +4,7 @@
 //! (`the_versions_of_a_file_are_listed`).
 
 use std::fs::Metadata;
-use std::io::{self, BufRead, BufReader, ErrorKind, Read};
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
@@ -12,6 +12,7 @@ use anyhow::{Context, Result, ensure};
 use files::units;
 use fs_client::volume::Volume;
 use serde_json::{Value, json};
+use trees::compare::have_same_content;
 use wire::meta::volume::SnapshotInfo;
 
 use super::paths::{self, Found};
@@ -21,7 +22,6 @@ use crate::user::volume::shown;
 
 /// Each lookup in a snapshot waits for the namespace, so several run at once.
 const LOOKUP_THREADS: usize = 8;
-const COMPARE_BYTES: usize = 1 << 20;
 /// A snapshot hides these bits of a mode.
 const SET_ID_BITS: u32 = 0o6000;
 
@@ -135,30 +135,8 @@ fn is_same(old: Option<&Found>, new: &Found) -> Result<bool> {
     if (old.meta.ctime(), old.meta.ctime_nsec()) == (new.meta.ctime(), new.meta.ctime_nsec()) {
         return Ok(true);
     }
-    match have_same_content(old, new) {
+    match old.open().and_then(|old| have_same_content(&old, &new.open()?)) {
         Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(false),
         same => same.with_context(|| format!("cannot compare {}", shown(&new.path()))),
-    }
-}
-
-fn have_same_content(old: &Found, new: &Found) -> io::Result<bool> {
-    if old.meta.is_symlink() {
-        return Ok(old.path().read_link()? == new.path().read_link()?);
-    }
-    if !old.meta.is_file() {
-        return Ok(old.meta.rdev() == new.meta.rdev());
-    }
-    let mut old = BufReader::with_capacity(COMPARE_BYTES, old.open()?.open_for_reading()?);
-    let mut new = new.open()?.open_for_reading()?;
-    let mut found = Vec::new();
-    loop {
-        let expected = old.fill_buf()?;
-        let length = expected.len();
-        found.clear();
-        (&mut new).take(length as u64).read_to_end(&mut found)?;
-        if length == 0 || found.as_slice() != expected {
-            return Ok(length == 0);
-        }
-        old.consume(length);
     }
 }

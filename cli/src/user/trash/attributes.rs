@@ -1,30 +1,20 @@
 //! Gives the directories that a restore has created their times and `user.*` attributes.
 
-use std::fs::{File, FileTimes, Metadata};
+use std::fs::{File, Metadata};
 
 use anyhow::Result;
-use rustix::fs::{XattrFlags, fgetxattr, flistxattr, fsetxattr};
-use rustix::io::Errno;
-use wire::meta::{MAX_XATTR_LIST_BYTES, MAX_XATTR_VALUE_BYTES};
+use trees::{Attributes, Node};
 
 /// Copies them from the counterpart `like`. `before` has its times from before the restore took entries out of it.
-pub(super) fn copy(dir: &File, like: &File, before: &Metadata) -> Result<()> {
-    let mut names = vec![0_u8; MAX_XATTR_LIST_BYTES];
-    let names_bytes = match flistxattr(like, names.as_mut_slice()) {
-        Err(Errno::OPNOTSUPP) => 0,
-        listed => listed?,
-    };
-    let mut value = vec![0_u8; MAX_XATTR_VALUE_BYTES];
-    for name in names[..names_bytes].split(|byte| *byte == 0).filter(|name| name.starts_with(b"user.")) {
-        let value_bytes = fgetxattr(like, name, value.as_mut_slice())?;
-        fsetxattr(dir, name, &value[..value_bytes], XattrFlags::empty())?;
-    }
-    Ok(dir.set_times(FileTimes::new().set_accessed(before.accessed()?).set_modified(before.modified()?))?)
+pub(super) fn copy(dir: File, like: File, before: &Metadata) -> Result<()> {
+    Attributes::copy_all_but_permissions(&Node { fd: like, meta: before.clone() }, &Node::new(dir)?)
 }
 
 #[cfg(test)]
 mod tests {
     use std::time::{Duration, UNIX_EPOCH};
+
+    use rustix::fs::{XattrFlags, fgetxattr, fsetxattr};
 
     use super::*;
     use crate::user::trash::{RestoreOptions, restore};

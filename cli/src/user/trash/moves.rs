@@ -10,11 +10,11 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, bail};
-use backup::Node;
 use rustix::fs::{
     AtFlags, Mode, OFlags, RenameFlags, fchmod, fstat, mkdirat, openat, renameat_with, unlinkat,
 };
 use rustix::io::Errno;
+use trees::Node;
 
 /// Opens a directory one component at a time. A symbolic link gives `ENOTDIR`, and the virtual `.snapshots` `ENOENT`.
 pub(super) fn open_dir(path: &Path, access: OFlags) -> Result<OwnedFd, Errno> {
@@ -54,6 +54,12 @@ fn take_out(path: &Path, work: impl Fn(&OwnedFd, &Path) -> Result<(), Errno>) ->
     done
 }
 
+/// See [`Node::make_way`].
+fn make_way(path: &Path) -> Result<()> {
+    let made = at(path, |dir, name| Ok(Node::make_way(dir, name.as_os_str())));
+    made.map_err(io::Error::from).and_then(|made| made).with_context(|| path.display().to_string())
+}
+
 pub(super) fn remove_file(path: &Path) -> io::Result<()> {
     Ok(take_out(path, |dir, name| unlinkat(dir, name, AtFlags::empty()))?)
 }
@@ -73,6 +79,7 @@ pub(super) fn move_back(
     if let (Some(dir), Some(like)) = (target.parent(), source.parent()) {
         make_dirs(dir, like, made)?;
     }
+    make_way(target)?;
     let flags = if replace { RenameFlags::empty() } else { RenameFlags::NOREPLACE };
     match take_out(source, |from, name| {
         at(target, |to, new_name| renameat_with(from, name, to, new_name, flags))
@@ -102,6 +109,7 @@ pub(super) fn make_dirs(dir: &Path, like: &Path, made: &mut Vec<(PathBuf, PathBu
     if let (Some(up), Some(like_up)) = (dir.parent(), like.parent()) {
         make_dirs(up, like_up, made)?;
     }
+    make_way(dir)?;
     at(dir, |up, name| mkdirat(up, name, Mode::RWXU))
         .with_context(|| format!("{shown}: cannot create it"))?;
     made.push((dir.to_owned(), like.to_owned()));
@@ -138,7 +146,10 @@ mod tests {
             for dir in [&stored, &restored] {
                 assert_eq!(dir.metadata().unwrap().mode() & 0o777, 0o555);
             }
-            empty(&EmptyOptions { older_than: None, dir: top }).unwrap();
+            assert_eq!(
+                empty(&EmptyOptions { older_than: None, dir: top }).unwrap(),
+                std::process::ExitCode::SUCCESS
+            );
             assert!(!stored.exists());
             std::fs::set_permissions(&restored, Permissions::from_mode(0o755)).unwrap();
         };

@@ -61,7 +61,7 @@ impl<'a> Counterparts<'a> {
         let used = self.used.get(path).into_iter().flatten().copied();
         // The attributes come first, because the mode may forbid writing them.
         let before = self.before.get(path).context("its counterpart in the trash cannot be read");
-        let copied = before.and_then(|before| attributes::copy(&open(dir)?, &open(newest)?, before));
+        let copied = before.and_then(|before| attributes::copy(open(dir)?, open(newest)?, before));
         copy(dir, newest, &used.filter(|other| *other != newest).collect::<Vec<_>>()).and(copied)
     }
 }

@@ -52,7 +52,7 @@ struct Totals {
 /// The command cannot start its threads.
 pub fn run(options: &WarmOptions) -> Result<ExitCode> {
     // The walk holds a descriptor for each level of a tree.
-    ha::stream::raise_file_limit();
+    steps::raise_file_limit();
     let began = Instant::now();
     // Without this figure, only the warning is missing.
     let free_bytes = Meminfo::current().ok().and_then(|memory| memory.mem_available);

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::vec::IntoIter;
 
 use anyhow::{Context, Result};
-use backup::Node;
+use trees::Node;
 
 use crate::user::volume::shown;
 

@@ -6,7 +6,7 @@ use plan::{Command, JobId, Ranges, Refusal};
 
 use super::jobs::TaskRef;
 use super::protocol::{Code, Error};
-use crate::job_command::Changes;
+use crate::job::change::Changes;
 
 /// The constants `DRMAA_CONTROL_*`.
 const SUSPEND: &str = "0";

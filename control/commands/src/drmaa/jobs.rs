@@ -20,7 +20,8 @@ use queue::recover::Follower;
 use rustix::event::{PollFd, PollFlags, Timespec};
 
 use super::protocol::{Code, Error};
-use crate::{find, view};
+use crate::find;
+use crate::job::view;
 
 /// The constants `DRMAA_PS_*`. The first two get the bits of a hold or a suspension.
 const QUEUED: u8 = 0x10;

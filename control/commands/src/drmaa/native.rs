@@ -6,8 +6,8 @@
 
 use plan::request::name_fault;
 
-use crate::options::getopt::{self, Given, Known, Takes};
-use crate::options::{self, Options, Tool, Validation};
+use crate::job::options::getopt::{self, Given, Known, Takes};
+use crate::job::options::{self, Options, Tool, Validation};
 
 /// The old name of `--oversubscribe`, which only Slurm's DRMAA library still has.
 const SHARE: Known = ("share", None, Takes::Nothing);
@@ -106,7 +106,7 @@ impl Native {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::options::text;
+    use crate::job::options::text;
 
     fn read(line: &str, defaults: &str) -> Result<Native, String> {
         Native::parse(text::split(line).unwrap(), || of_qsub(text::split(defaults).unwrap()))

@@ -18,10 +18,11 @@ use super::jobs::TaskRef;
 use super::native::Native;
 use super::protocol::{Code, Error};
 use super::start_time;
-use crate::options::getopt::Given;
-use crate::options::{self, Options, ResourceRequest, Tasks, Validation, text};
-use crate::submit::{Submitter, TOO_MANY_JOBS};
-use crate::{Failure, UNABLE, qsub, slurm, wait, warn};
+use crate::grid_engine::{qsub, wait};
+use crate::job::options::getopt::Given;
+use crate::job::options::{self, Options, ResourceRequest, Tasks, Validation, text};
+use crate::job::submit::{Submitter, TOO_MANY_JOBS};
+use crate::{Failure, UNABLE, slurm, warn};
 
 const TASK: &str = "$drmaa_incr_ph$";
 const HOME: &str = "$drmaa_hd_ph$";

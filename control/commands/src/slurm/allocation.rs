@@ -10,18 +10,18 @@ use std::time::{Duration, Instant};
 use files::disk;
 use files::layout::Layout;
 use files::watch::POLL;
-use ha::stream::x11::Screen;
 use ha::stream::{Frame, Received, Receiver, Sender, Start, Stream};
 use plan::JobId;
 use plan::config::resources::whole;
 use queue::paths::QueuePaths;
 use queue::streams;
+use steps::x11::Screen;
 
 use super::signals::{ENDING, Signals};
 use super::submit;
-use crate::options::getopt::Given;
-use crate::submit::Submitter;
-use crate::wait::{self, Progress};
+use crate::grid_engine::wait::{self, Progress};
+use crate::job::options::getopt::Given;
+use crate::job::submit::Submitter;
 use crate::{Failure, warn};
 
 /// The options of `sbatch` that need a script.

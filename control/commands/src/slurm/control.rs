@@ -12,7 +12,7 @@ use queue::view::View;
 
 use super::JobRef;
 use crate::Failure;
-use crate::job_command::Changes;
+use crate::job::change::Changes;
 
 pub(crate) use update::update;
 

@@ -27,7 +27,7 @@ fn task_list(list: &str) -> Option<Ranges> {
     for entry in list.split_once('%').map_or(list, |(list, _)| list).split(',') {
         let range = lists::tasks(entry, 0).ok()?;
         budget = budget.checked_sub(range.count())?;
-        numbers.unite(&crate::select::numbers(&range));
+        numbers.unite(&crate::job::select::numbers(&range));
     }
     Some(numbers)
 }

@@ -18,8 +18,8 @@ use queue::variables::{RUN, STEPS};
 use super::allocation::{Allocation, End, Request, Voice, X11, take, take_patience, take_x11};
 use super::signals::Signals;
 use super::{USAGE_ERROR, VERSION, submit};
-use crate::options::getopt::{self, Known, Takes};
-use crate::options::slurm::OPTIONS;
+use crate::job::options::getopt::{self, Known, Takes};
+use crate::job::options::slurm::OPTIONS;
 use crate::{Failure, text_args};
 
 const HELP: &str = "\

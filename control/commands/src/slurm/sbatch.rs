@@ -15,11 +15,12 @@ use queue::accounting;
 use queue::limits::SUBMISSION_MAX;
 
 use super::{USAGE_ERROR, VERSION, submit};
-use crate::options::getopt::{self, Given, Known, Takes};
-use crate::options::slurm::OPTIONS;
-use crate::options::text;
-use crate::submit::Submitter;
-use crate::{Failure, qsub, text_args, wait, warn, warnings};
+use crate::grid_engine::{qsub, wait};
+use crate::job::options::getopt::{self, Given, Known, Takes};
+use crate::job::options::slurm::OPTIONS;
+use crate::job::options::text;
+use crate::job::submit::Submitter;
+use crate::{Failure, text_args, warn, warnings};
 
 const HELP: &str = "\
 usage: sbatch [options] [script [arguments]]

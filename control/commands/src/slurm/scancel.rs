@@ -14,8 +14,8 @@ use queue::view::View;
 use super::JobRef;
 use super::control::words_for;
 use super::listing::check_clusters;
-use crate::job_command::Changes;
-use crate::options::getopt::{self, Given, Known, Takes};
+use crate::job::change::Changes;
+use crate::job::options::getopt::{self, Given, Known, Takes};
 use crate::{Failure, Output};
 
 const HELP: &str = "\

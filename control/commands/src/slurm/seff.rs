@@ -13,7 +13,7 @@ use super::listing::efficiency::Efficiency;
 use super::listing::forms::{Units, long_duration};
 use super::listing::jobs::{JobRow, Listing, Selection, Stage};
 use super::listing::steps::StepReader;
-use crate::options::getopt::{Known, Takes};
+use crate::job::options::getopt::{Known, Takes};
 use crate::{Failure, Output};
 
 const HELP: &str = "\

@@ -9,9 +9,9 @@ use super::listing::Arguments;
 use super::listing::forms::Units;
 use super::listing::jobs::{Listing, Selection};
 use super::listing::steps::StepReader;
+use super::sacct::columns::{self, Columns};
 use super::sacct::fields::{self, Field, Line};
-use super::sacct::printer::{self, Printer};
-use crate::options::getopt::{Known, Takes};
+use crate::job::options::getopt::{Known, Takes};
 use crate::{Failure, Output};
 
 const HELP: &str = "\
@@ -73,14 +73,14 @@ fn sstat(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
     let asked = Arguments::parse(&OPTIONS, &[], args)?;
     let known = known_fields();
     if asked.has("helpformat") {
-        return printer::list_fields(out, &known);
+        return columns::list_fields(out, &known);
     }
     if asked.has("pidformat") {
         return Err(Failure::new("--pidformat cannot be honoured: the processes of a step are not recorded"));
     }
     let mut formats = asked.values(&["format", "fields"]);
     formats.extend(formats.is_empty().then_some(DEFAULT_FORMAT));
-    let printer = Printer::new(&asked, &formats, &known)?;
+    let printer = Columns::new(&asked, &formats, &known)?;
     let mut lists = asked.values(&["jobs"]);
     lists.extend(asked.words.iter().map(String::as_str));
     let words = Selection::words(&lists)?;

@@ -4,14 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use files::layout::Layout;
-use files::version;
 use plan::NewJob;
 use plan::admission;
 use plan::config::queues::QueueConfig;
 use plan::config::settings::Settings;
 use plan::planner;
 use plan::request::is_default;
-use plan::slurm::{SlurmJob, TASK_NUMBER_MAX};
+use plan::slurm::TASK_NUMBER_MAX;
 use queue::submission::{Dialect, Spec};
 
 mod variables;
@@ -20,11 +19,12 @@ mod words;
 pub(crate) use variables::from_environment;
 
 use super::USAGE_ERROR;
-use crate::options::getopt::Given;
-use crate::options::slurm::{MEMORY, Refused, for_job};
-use crate::options::{self, Options};
-use crate::submit::{Submitter, umask};
-use crate::{Failure, UNABLE, feasible, public, warn};
+use crate::job::options::getopt::Given;
+use crate::job::options::slurm::{MEMORY, Refused, for_job};
+use crate::job::options::{self, Options};
+use crate::job::submit::{Submitter, umask};
+use crate::job::{feasible, public};
+use crate::{Failure, UNABLE, warn};
 use words::{BAD_ARRAY, BAD_DEPENDENCY, BAD_GRES, NO_SUCH_NODES, in_slurms_terms, refusal, words_for};
 
 /// Refuses the options of one source that exclude each other. Between sources, the later one wins.
@@ -83,11 +83,8 @@ pub(crate) fn prepare(
         _ => Failure::new(text),
     })?;
     if let Some(conflict) = own.conflicts.first() {
-        if version::allows(submitter.layout.root(), version::SCHEDULER_5)? {
-            let is_about_gpus = ["gpu", "gres"].iter().any(|word| conflict.contains(word));
-            return Err(refusal(&spec, conflict, if is_about_gpus { BAD_GRES } else { "" }));
-        }
-        warn(&format!("{conflict}; one option has no effect"));
+        let is_about_gpus = ["gpu", "gres"].iter().any(|word| conflict.contains(word));
+        return Err(refusal(&spec, conflict, if is_about_gpus { BAD_GRES } else { "" }));
     }
     let mut options = options::site_defaults(&submitter.layout).map_err(Failure::new)?;
     let default = submitter.settings.queues.get(default_among(&options, &submitter.settings));
@@ -114,12 +111,6 @@ pub(crate) fn prepare(
     }
     if let Err(rejection) = submitter.try_complete(&mut spec, &options)? {
         return Err(refusal(&spec, &in_slurms_terms(&rejection.text), words_for(&rejection.subject)));
-    }
-    let has = |job: Option<&SlurmJob>, name: &str| job.is_some_and(|job| job.options.contains_key(name));
-    for name in ["cpu-bind", "gpu-bind", "mem-bind"] {
-        if has(options.slurm.as_deref(), name) && !has(spec.slurm.as_deref(), name) {
-            warn(&format!("--{name} has no effect on the job's steps until the upgrade is finalized"));
-        }
     }
     check_feasible(submitter, &spec, is_narrowed(given))?;
     Ok((spec, options))

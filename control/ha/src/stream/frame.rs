@@ -7,8 +7,7 @@
 //! The content is data for the kinds 1 to 3, and a [`Frame`] in JSON for the kind 0. The kind 4 has a task's rank (u32), and
 //! then another kind with its content. The kind 5 has the number of an X connection (u32), and then data.
 //!
-//! Release 0.3.0 ignores an unknown field, and fails at an unknown frame. So a server sends the later frames only if a field of
-//! [`Step`] asks for them, and a client sends them only in reply.
+//! A program ignores an unknown field, and fails at an unknown frame. So a field of [`Step`] has to ask for a new frame.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -48,11 +47,9 @@ pub struct Step {
     pub umask: u32,
     /// Output files keep their content.
     pub appends: bool,
-    /// Each task gets this many of the host's GPUs. It serves the jobs and clients of release 0.3.0.
-    pub gpus_per_task: Option<u32>,
     /// The tasks on this host.
     pub tasks: Vec<Task>,
-    /// The step's CPUs and GPUs. The caller of [`run`](super::tasks::run) turns them into those of each task.
+    /// The step's CPUs and GPUs. The task server turns them into those of each task.
     #[serde(default)]
     pub placement: Option<String>,
     /// The most memory of all tasks on this host; 0 means no limit.
@@ -219,12 +216,6 @@ mod tests {
                 [None, None]
             );
         }
-    }
-
-    #[test]
-    fn the_step_of_an_older_client_asks_for_no_later_frame() {
-        let text = r#"{"variables":{},"umask":0,"appends":false,"gpus_per_task":null,"tasks":[]}"#;
-        assert_eq!(serde_json::from_str::<Step>(text).unwrap(), Step::default());
     }
 
     #[test]

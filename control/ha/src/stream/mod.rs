@@ -14,13 +14,8 @@
 //! 3. Each end notices the death of the other. `the_end_of_the_peer_ends_the_stream`
 
 mod frame;
-mod process;
-pub mod relay;
-pub mod tasks;
 pub mod terminal;
-mod tie;
 mod wakeup;
-pub mod x11;
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -30,9 +25,6 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 pub use frame::{Frame, Start, Step, Task, Usage};
-
-pub use process::{raise_file_limit, read_burst};
-pub use tasks::CGROUPS_VARIABLE;
 
 use files::disk::{self, Disk};
 use files::layout::exists;

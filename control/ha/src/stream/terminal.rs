@@ -35,7 +35,7 @@ impl Size {
 
 /// Gives a command a new terminal in a session of its own, and returns the terminal's master side.
 #[allow(unsafe_code)]
-pub(super) fn attach(command: &mut Command, size: Size) -> io::Result<File> {
+pub fn attach(command: &mut Command, size: Size) -> io::Result<File> {
     let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
     let master = rustix::fs::open("/dev/ptmx", flags, Mode::empty())?;
     // SAFETY: both calls take an open descriptor and no pointer. The second returns a new descriptor, which nothing

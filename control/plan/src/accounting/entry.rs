@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{Category, FIELDS, FROM_ZERO, PREEMPTION};
 use crate::allocation::Share;
 use crate::config::qos::NORMAL;
-use crate::config::resources::LIMIT_MEMORY;
+use crate::config::resources::{Kind, LIMIT_MEMORY, builtin};
 use crate::config::settings::Settings;
 use crate::fs_usage::{Finding, FsUsage};
 use crate::ids::{JobId, TaskId, TaskRange};
@@ -223,6 +223,12 @@ pub struct Entry {
     pub peak_bytes: u64,
     /// What the mounts have counted.
     pub fs: Option<FsUsage>,
+    /// The limit that has ended it, such as `h_cpu`.
+    pub ended_by: Option<String>,
+    /// See [`Category::resources`].
+    pub resources: String,
+    /// The GPUs on all its hosts.
+    pub gpus: u64,
     /// Set for a Slurm job.
     pub slurm: Option<Details>,
 }
@@ -243,6 +249,13 @@ impl Entry {
     pub fn findings(&self) -> Vec<Finding> {
         let wall_s = self.started_s.map_or(0, |started_s| self.ended_s.abs_diff(started_s));
         self.fs.map(|fs| fs.findings(wall_s, self.slots)).unwrap_or_default()
+    }
+
+    /// The amount of a count, or of a built-in limit, that the job has asked for.
+    pub fn requested(&self, name: &str) -> Option<u64> {
+        let text =
+            self.resources.split(',').find_map(|request| request.strip_prefix(name)?.strip_prefix('='))?;
+        builtin(name).map_or(Kind::Int, |builtin| builtin.kind).parse(text).ok()?.amount()
     }
 
     /// See [`NewJob::raw_id`].
@@ -266,7 +279,8 @@ impl Entry {
         let field = |number: usize| fields[number - 1];
         let amount = |number: usize| field(number).parse::<f64>().unwrap_or(0.0);
         let (code, exit_status): (u32, i32) = (field(12).parse().ok()?, field(13).parse().ok()?);
-        let Category { ended_by: cause, fs, .. } = Category::parse(field(40));
+        let category = Category::parse(field(40));
+        let Category { ended_by: cause, fs, .. } = category;
         let is_preempted = cause == Some(PREEMPTION);
         let end = TaskEnd {
             exit_status,
@@ -301,13 +315,18 @@ impl Entry {
             maxrss_kib: amount(17) as u64,
             peak_bytes: amount(43) as u64,
             fs,
+            ended_by: end.limit,
+            resources: category.resources().to_owned(),
+            gpus: 0,
             slurm: None,
         };
+        entry.gpus = category.gpus.or_else(|| entry.requested("gpu")).unwrap_or(0);
         if let Some(mut details) = fields.get(FIELDS).and_then(|field| Details::parse(field)) {
             (entry.state, entry.is_final) = (details.state, details.is_final);
             (entry.name, entry.hosts) = (details.job.name.clone(), std::mem::take(&mut details.hosts));
             entry.tasks =
                 details.shared_by.take().map(|(array, places)| array.numbers(&places)).or(entry.tasks);
+            entry.gpus = details.gpus;
             entry.slurm = Some(details);
         }
         Some(entry)

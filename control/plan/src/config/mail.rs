@@ -73,7 +73,7 @@ impl MailConfig {
         if let Some(text) = self.from.iter().chain(&self.domain).find(|text| !is_mail_address(text)) {
             return Err(format!("mail: {text:?} is not an address or a domain"));
         }
-        // Release 0.2.0 has none of these keys, and takes any text for `smtp`. Its files must stay valid.
+        // A stored file without these keys may have any text for `smtp`, and must stay valid.
         if self.tls.is_none() && self.user.is_none() && self.password_file.is_none() && self.ca_file.is_none()
         {
             return Ok(());

@@ -1,10 +1,9 @@
 //! The scheduler's settings and limits: meaning, unit, default, range.
 
-pub mod compatibility;
 pub mod elastic;
-pub mod gates;
 pub mod gpus;
 pub mod hosts;
+pub mod login_shells;
 pub mod machines;
 pub mod mail;
 pub mod maintenance;
@@ -18,6 +17,7 @@ pub mod reservations;
 pub mod resources;
 pub mod settings;
 pub mod size;
+#[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod thresholds;
 pub mod users;

@@ -100,6 +100,13 @@ impl Network {
         self.mtu.unwrap_or(if self.vxlan.is_some() { 1500 - VXLAN_OVERHEAD } else { 1500 })
     }
 
+    /// The same network between hosts with IPv6, whose larger header leaves a VXLAN less room.
+    #[must_use]
+    pub fn over_ipv6(&self) -> Network {
+        const LARGER_BY: u16 = 20;
+        Network { mtu: self.mtu.or(self.vxlan.map(|_| self.mtu() - LARGER_BY)), ..self.clone() }
+    }
+
     fn check(&self) -> Result<(), String> {
         if !plain_name(&self.name) || self.name == NONE {
             return Err("it needs a name of letters, digits, \".\", \"_\" and \"-\", other than none".into());

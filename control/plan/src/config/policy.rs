@@ -27,6 +27,8 @@ pub struct Policy {
     pub confine_gpus: bool,
     /// A user can log in only to a host that runs one of the user's jobs.
     pub ssh_needs_job: bool,
+    /// As written. [`Settings::login_shells`](super::settings::Settings::login_shells) has those in force.
+    pub login_shells: Option<Vec<String>>,
     /// The QOS of jobs whose user and project have no default. `None` means `normal`.
     pub default_qos: Option<String>,
     /// The weight of the priority of its QOS in a job's rank.
@@ -66,10 +68,11 @@ impl Default for Policy {
     fn default() -> Self {
         Policy {
             cluster_name: CLUSTER_NAME.into(),
-            find_gpus: false,
-            bind_cores: false,
-            confine_gpus: false,
+            find_gpus: true,
+            bind_cores: true,
+            confine_gpus: true,
             ssh_needs_job: false,
+            login_shells: None,
             default_qos: None,
             weight_qos: 1.0,
             weight_priority: 1.0,

@@ -16,7 +16,7 @@ pub const LIMIT_MEMORY: [&str; 3] = ["h_vmem", "h_rss", "m_mem_free"];
 
 /// Whether this is `h_` or `s_` with `memorylocked`, `descriptors`, `maxproc` or `locks`.
 ///
-/// A queue's value of these limits replaces that of a login, and may be higher. Release 0.2.0 lacked them, so a cluster may
+/// A queue's value of these limits replaces that of a login, and may be higher. A cluster may
 /// have a `[[resource]]` of such a name. That resource stays in force, and hides the limit.
 pub fn replaces_login_limit(name: &str) -> bool {
     matches!(name.split_once('_'), Some(("h" | "s", "memorylocked" | "descriptors" | "maxproc" | "locks")))

@@ -73,9 +73,7 @@ impl Bounds<'_> {
             if cluster.gpu.is_some() && stock.site.gpu_count.is_some() {
                 let name = |number: &u32| Some(stock.site.gpus.get(*number as usize)?.name());
                 let names = units.gpus.iter().map(|number| name(number).filter(|name| !name.is_empty()));
-                if cluster.world.cluster_version >= files::version::SCHEDULER_5 {
-                    share.gpu_names = names.collect::<Option<_>>().unwrap_or_default();
-                }
+                share.gpu_names = names.collect::<Option<_>>().unwrap_or_default();
                 share.devices.insert(Resource::GPU.into(), units.gpus);
             }
             if names_cores {

@@ -5,7 +5,6 @@ use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
 use files::names::find_host;
-use files::version;
 
 use super::cpus::{Core, cores_of};
 use super::load::{Holding, Load, end_ms};
@@ -197,7 +196,7 @@ impl<'a> Cluster<'a> {
         let mut cluster = Cluster {
             world,
             gpu: consumables.iter().position(|consumable| consumable.name == Resource::GPU),
-            binds: world.settings.policy.bind_cores && world.cluster_version >= version::SCHEDULER_5,
+            binds: world.settings.policy.bind_cores,
             is_opened: false,
             consumables,
             sites: Vec::with_capacity(world.hosts.len()),
@@ -379,7 +378,7 @@ impl<'a> Cluster<'a> {
         duration_s: Option<u64>,
         own: Option<usize>,
     ) -> Option<Closure<'a>> {
-        let site = Some(self.site_of(instance)).filter(|_| !self.is_opened)?;
+        let site = (!self.is_opened).then(|| self.site_of(instance))?;
         let notify_s = if own.is_some() { 0 } else { self.queue_of(instance).notify.as_secs() };
         let end_ms = end_ms(start_ms, duration_s.map(|seconds| seconds.saturating_add(notify_s)));
         let window = site.windows.iter().copied().find(|window| window.overlaps(start_ms, end_ms));

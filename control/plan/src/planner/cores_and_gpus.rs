@@ -2,10 +2,10 @@
 #![allow(clippy::unwrap_used)]
 
 use super::testing::{Bench, topology};
-use super::{Applicant, Assume, Tenant, World, place_vm, plan, verify};
+use super::{Applicant, Assume, Tenant, place_vm, verify};
 use crate::config::machines::Placement;
 use crate::hardware::Gpu;
-use crate::{JobId, Record, Share};
+use crate::{JobId, Share};
 
 const RESOURCES: &str = "[[resource]]\nname = 'big'\ntype = 'bool'\n[[resource]]\nname = 'GEN:x'\ntype = 'bool'\n\
     [[host]]\nname = 'b'\nresources = { big = true }\n[[host]]\nname = 'c'\nresources = { 'GEN:x' = true }";
@@ -72,7 +72,8 @@ fn gpus_are_spread_over_hosts() {
         (["", ""], "-pe=mpi:2-8 --slots-per-node=2 --nodes=1-4", "a:2// b:2//"),
         (["", ""], "-pe=mpi:5 --nodes=3-4", "waits"),
     ] {
-        let mut bench = cluster(&[("scheduler.toml", "find_gpus = true"), ("hosts.toml", RESOURCES)], &gpus);
+        let mut bench =
+            cluster(&[("scheduler.toml", "bind_cores = false"), ("hosts.toml", RESOURCES)], &gpus);
         let can_start = verify(bench.world(), &bench.job(0, asks), Assume::Idle).is_empty();
         assert_eq!(start(&mut bench, &[asks]), [expected], "{asks}");
         assert_eq!(can_start, expected != "waits", "{asks}");
@@ -81,7 +82,7 @@ fn gpus_are_spread_over_hosts() {
 
 #[test]
 fn memory_and_quotas_follow_the_gpus() {
-    let policy = "find_gpus = true\n[[quota_set]]\nname = 's'\nrules = ['users {*} to gpu=5']";
+    let policy = "bind_cores = false\n[[quota_set]]\nname = 's'\nrules = ['users {*} to gpu=5']";
     let mut bench = cluster(&[("scheduler.toml", policy)], &["xxxx", "xxxx"]);
     // A host has 32G.
     let asks = format!("-pe=mpi:2 --gpus=4 --mem-per-gpu={}", 12u64 << 30);
@@ -92,7 +93,7 @@ fn memory_and_quotas_follow_the_gpus() {
 
 #[test]
 fn a_later_job_leaves_the_reserved_type_of_gpu_alone() {
-    let mut bench = cluster(&[("scheduler.toml", "find_gpus = true")], &["xy"]);
+    let mut bench = cluster(&[("scheduler.toml", "bind_cores = false")], &["xy"]);
     let jobs = ["-pe=smp:6 h_rt=100", "-pe=smp:4 --gres=1 --type=x", "gpu=1", "gpu=1"];
     assert_eq!(start(&mut bench, &jobs), ["a:6//", "waits", "a:1//1", "waits"]);
 }
@@ -236,12 +237,7 @@ fn jobs_leave_the_cpus_of_a_vm_alone() {
 }
 
 #[test]
-fn nothing_is_bound_without_the_setting_or_below_version_5() {
-    assert_eq!(start(&mut cluster(&[("scheduler.toml", "")], &[""]), &["-binding=linear:1"]), ["a:1//"]);
-    let mut bench = cluster(&[], &[""]);
-    bench.ask(0, "");
-    let records = plan(World { cluster_version: 4, ..bench.world() });
-    assert!(
-        matches!(&records[..], [Record::Dispatched { allocation, .. }] if allocation.shares[0].cpus.is_empty())
-    );
+fn nothing_is_bound_if_the_setting_is_off() {
+    let mut bench = cluster(&[("scheduler.toml", "bind_cores = false")], &[""]);
+    assert_eq!(start(&mut bench, &["-binding=linear:1"]), ["a:1//"]);
 }

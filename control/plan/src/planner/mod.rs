@@ -26,6 +26,7 @@ mod reserve;
 mod suitability;
 mod suspend;
 mod terms;
+#[cfg(any(test, feature = "testing"))]
 pub mod testing;
 mod units;
 mod vms;
@@ -96,7 +97,7 @@ pub struct Host {
     /// What it offers a guest, once its agent has found out.
     pub virtualization: Option<crate::config::machines::Virtualization>,
     /// Where other hosts reach it.
-    pub address: Option<std::net::Ipv4Addr>,
+    pub address: Option<std::net::IpAddr>,
     /// Its CPUs, GPUs and scratch space.
     pub hardware: crate::hardware::Hardware,
 }
@@ -119,8 +120,6 @@ pub struct World<'a> {
     pub groups: &'a Groups,
     /// The present time, in milliseconds since 1970.
     pub now_ms: i64,
-    /// Below version 5, no record gets a field that release 0.3.0 lacks.
-    pub cluster_version: u16,
 }
 
 impl<'a> World<'a> {
@@ -227,8 +226,7 @@ impl Startable {
 impl<'a> Pass<'a> {
     fn new(cluster: &'a Cluster<'a>) -> Pass<'a> {
         let world = cluster.world;
-        let may_preempt = world.cluster_version >= files::version::SCHEDULER_5
-            && world.settings.qos.values().any(|qos| !qos.preempt.is_empty());
+        let may_preempt = world.settings.qos.values().any(|qos| !qos.preempt.is_empty());
         Pass { may_preempt, ..Pass::without(cluster, BTreeSet::new()) }
     }
 

@@ -265,24 +265,29 @@ impl History {
     }
 }
 
-#[test]
-fn no_cpu_or_gpu_has_two_owners_or_is_lost() {
-    let config = ProptestConfig { cases: 100, failure_persistence: None, ..ProptestConfig::default() };
-    let mut runner = TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
-    let coverage = std::cell::RefCell::new(Coverage::default());
-    let outcome = runner.run(&prop::collection::vec(event(), 0..90), |events| {
-        let coverage = &mut *coverage.borrow_mut();
-        let mut history = History::new();
-        events.iter().for_each(|event| history.play(event, coverage));
-        history.check_that_nothing_is_lost();
-        let records = history.bench.records.iter();
-        coverage.preemptions += records.filter(|record| matches!(record, Record::Preempted { .. })).count();
-        Ok(())
-    });
-    outcome.unwrap();
-    let coverage = coverage.into_inner();
-    assert!(
-        coverage.preemptions > 100 && coverage.in_reservation > 10 && coverage.steps > 100,
-        "{coverage:?}"
-    );
+mod slow {
+    use super::*;
+
+    #[test]
+    fn no_cpu_or_gpu_has_two_owners_or_is_lost() {
+        let config = ProptestConfig { cases: 100, failure_persistence: None, ..ProptestConfig::default() };
+        let mut runner = TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
+        let coverage = std::cell::RefCell::new(Coverage::default());
+        let outcome = runner.run(&prop::collection::vec(event(), 0..90), |events| {
+            let coverage = &mut *coverage.borrow_mut();
+            let mut history = History::new();
+            events.iter().for_each(|event| history.play(event, coverage));
+            history.check_that_nothing_is_lost();
+            let records = history.bench.records.iter();
+            coverage.preemptions +=
+                records.filter(|record| matches!(record, Record::Preempted { .. })).count();
+            Ok(())
+        });
+        outcome.unwrap();
+        let coverage = coverage.into_inner();
+        assert!(
+            coverage.preemptions > 100 && coverage.in_reservation > 10 && coverage.steps > 100,
+            "{coverage:?}"
+        );
+    }
 }

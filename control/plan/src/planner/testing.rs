@@ -55,15 +55,7 @@ impl Bench {
     /// The planner's input.
     pub fn world(&self) -> World<'_> {
         let Bench { queue, settings, hosts, vms, groups, now_ms, .. } = self;
-        World {
-            queue,
-            settings,
-            hosts,
-            vms,
-            groups,
-            now_ms: *now_ms,
-            cluster_version: files::version::PROGRAM,
-        }
+        World { queue, settings, hosts, vms, groups, now_ms: *now_ms }
     }
 
     /// Applies a record, and panics if it contradicts the queue.
@@ -205,30 +197,7 @@ pub fn topology(sockets: u32, cores_per_socket: u32, threads_per_core: u32) -> T
 
 /// A job without requests.
 pub fn job(id: u64, uid: u32, owner: &str) -> NewJob {
-    NewJob {
-        id: JobId(id),
-        name: format!("job{id}"),
-        owner: owner.into(),
-        uid,
-        group: "staff".into(),
-        submitted_ms: 0,
-        array: None,
-        omitted: Default::default(),
-        task_limit: 0,
-        priority: 0,
-        rerun: None,
-        hold: false,
-        account: "sge".into(),
-        digest: "0".repeat(64),
-        system_hold: false,
-        request: Arc::default(),
-        waits: Default::default(),
-        notes: Default::default(),
-        overrides: None,
-        slurm: None,
-        first_task_number: None,
-        has_dialect: false,
-    }
+    NewJob::plain(id, uid, owner)
 }
 
 /// An idle host with one core and 4 GiB for each slot.

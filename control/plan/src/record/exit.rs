@@ -26,7 +26,7 @@ pub struct Usage {
     pub nvcsw: i64,
     /// Involuntary context switches.
     pub nivcsw: i64,
-    /// Peak memory of all processes together, in bytes. Release 0.2.0 knew it only for a job with a limit.
+    /// Peak memory of all processes together, in bytes.
     #[serde(default, skip_serializing_if = "is_default")]
     pub peak_bytes: u64,
     /// The mean memory in GiB, multiplied by the CPU time in seconds.
@@ -35,7 +35,7 @@ pub struct Usage {
     /// The bytes that its processes have read and written, on files, pipes and sockets.
     #[serde(default, skip_serializing_if = "is_default")]
     pub io_bytes: u64,
-    /// What the mounts have counted, if they have counted anything. Release 0.3.0 ignores this field.
+    /// What the mounts have counted, if they have counted anything.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fs: Option<Box<FsUsage>>,
 }

@@ -155,7 +155,7 @@ impl State {
             _ if end.failed == failed::NO_STATUS => State::NodeFail,
             (Verdict::Requeued, _) => State::Requeued,
             (_, Some(limit)) => State::at_limit(limit),
-            // Release 0.2.0 did not name the limit.
+            // An old record does not name the limit.
             _ if end.failed == failed::LIMIT => State::Timeout,
             _ if end.exit_status == 0 && matches!(end.failed, 0 | failed::EPILOG) => State::Completed,
             _ => State::Failed,

@@ -113,7 +113,7 @@ pub enum Record {
         /// The runs.
         keys: Vec<RunKey>,
     },
-    /// Runs have to make room for one task of a job, which goes first until it starts. It needs cluster version 5.
+    /// Runs have to make room for one task of a job, which goes first until it starts.
     Preempted {
         /// The job.
         by: JobId,

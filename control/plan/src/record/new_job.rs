@@ -78,6 +78,35 @@ pub struct NewJob {
 const GAPS_MAX: usize = 1_024;
 
 impl NewJob {
+    /// A job without requests.
+    #[must_use]
+    pub fn plain(id: u64, uid: u32, owner: &str) -> NewJob {
+        NewJob {
+            id: JobId(id),
+            name: format!("job{id}"),
+            owner: owner.into(),
+            uid,
+            group: "staff".into(),
+            submitted_ms: 0,
+            array: None,
+            omitted: Default::default(),
+            task_limit: 0,
+            priority: 0,
+            rerun: None,
+            hold: false,
+            account: "sge".into(),
+            digest: "0".repeat(64),
+            system_hold: false,
+            request: Default::default(),
+            waits: Default::default(),
+            notes: Default::default(),
+            overrides: None,
+            slurm: None,
+            first_task_number: None,
+            has_dialect: false,
+        }
+    }
+
     /// The tasks, also of a job that isn't an array.
     #[must_use]
     pub fn tasks(&self) -> TaskRange {

@@ -49,7 +49,7 @@ pub enum Report {
 }
 
 pub fn write(mut stream: &UnixStream, value: &impl Serialize) -> io::Result<()> {
-    let bytes = postcard::to_stdvec(value).map_err(io::Error::other)?;
+    let bytes = postcard::to_vec(value).map_err(io::Error::other)?;
     stream.write_all(&u32::try_from(bytes.len()).map_err(io::Error::other)?.to_le_bytes())?;
     stream.write_all(&bytes)
 }

@@ -99,8 +99,10 @@ impl Library {
     pub fn load(name: &str) -> Result<Library, String> {
         use libloading::os::unix::{Library as Loaded, RTLD_GLOBAL, RTLD_NOW};
         // SAFETY: this process exists to run the library's code. Its plugins need its symbols to be global.
-        let loaded = unsafe { Loaded::open(Some(name), RTLD_NOW | RTLD_GLOBAL) }
-            .map_err(|error| format!("{error}; install the package libpmix2 or pmix on every host"))?;
+        let loaded = unsafe { Loaded::open(Some(name), RTLD_NOW | RTLD_GLOBAL) }.map_err(|error| {
+            let cause = std::error::Error::source(&error).unwrap_or(&error);
+            format!("{cause}; install the package libpmix2 or pmix on every host")
+        })?;
         Ok(Library(Box::leak(Box::new(loaded.into()))))
     }
 

@@ -3,12 +3,14 @@
 //! The tasks connect to the step's port. The first connection starts the child, and each is relayed to libpmix's own port.
 //!
 //! - `child`: that process
+//! - `connections`: keeps successive programs apart
 //! - `library`: the C interface of libpmix
 //! - `upcalls`: what libpmix asks of the child
 //! - `port`: locks libpmix's own port
 
 mod channel;
 mod child;
+mod connections;
 #[allow(unsafe_code)]
 mod library;
 mod port;
@@ -25,16 +27,17 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tempfile::TempDir;
 
 use self::channel::{Order, Ready, Report, Setup};
 pub use self::child::main;
+use self::connections::Connections;
 use crate::link::{Link, printable};
-use crate::lock;
 use crate::loopback::{self, Key};
 use crate::message::Content;
 use crate::plan::Protocols;
@@ -60,6 +63,7 @@ pub struct Pmix {
     unread_orders: Mutex<Option<Receiver<Option<Order>>>>,
     started: OnceLock<Result<Endpoint, String>>,
     process: Mutex<Option<Process>>,
+    connections: Arc<Connections>,
     is_stopping: Arc<AtomicBool>,
 }
 
@@ -87,6 +91,7 @@ impl Pmix {
             unread_orders: Mutex::new(Some(unread_orders)),
             started: OnceLock::new(),
             process: Mutex::default(),
+            connections: Arc::default(),
             is_stopping: Arc::default(),
         }
     }
@@ -126,24 +131,26 @@ impl Pmix {
         let _the_child_has_ended = self.orders.send(Some(Order::FromHub(content)));
     }
 
-    /// Relays a task's connection until either side closes it.
+    /// Relays a task's connection until libpmix closes it.
     pub fn serve(&self, task: &TcpStream) -> Result<(), String> {
         let Endpoint { ready, key } = self.endpoint()?;
-        let copy = |mut from: &TcpStream, mut to: &TcpStream| {
+        let copy = |mut from: &TcpStream, mut to: &TcpStream, how: Shutdown| {
             // The hub judges the end of a task, and `follow` that of the child.
             let _one_side_has_disconnected = io::copy(&mut from, &mut to);
-            let _is_closed_already = [from, to].map(|stream| stream.shutdown(Shutdown::Both));
+            let _is_closed_already = to.shutdown(how);
         };
         let relay = || {
             let library = loopback::connect_with_key(ready.address, &key)?;
             library.set_nodelay(true)?;
             thread::scope(|scope| {
-                thread::Builder::new().spawn_scoped(scope, || copy(task, &library))?;
-                copy(&library, task);
+                thread::Builder::new().spawn_scoped(scope, || copy(task, &library, Shutdown::Write))?;
+                copy(&library, task, Shutdown::Both);
                 io::Result::Ok(())
             })
         };
-        relay().map_err(|error| format!("can't connect a task to the PMIx server: {error}"))
+        self.connections
+            .admit(relay)
+            .map_err(|error| format!("can't connect a task to the PMIx server: {error}"))
     }
 
     /// Ends the child. None starts afterwards.
@@ -151,7 +158,7 @@ impl Pmix {
         self.is_stopping.store(true, Ordering::SeqCst);
         self.started.get_or_init(|| Err("the step has ended".into()));
         let _the_child_has_ended = self.orders.send(None);
-        let process = lock(&self.process).take();
+        let process = self.process.lock().take();
         drop(process);
     }
 
@@ -163,7 +170,7 @@ impl Pmix {
     fn start(&self) -> io::Result<Endpoint> {
         let mut key = Key::default();
         rustix::rand::getrandom(&mut key, rustix::rand::GetRandomFlags::empty())?;
-        let mut slot = lock(&self.process);
+        let mut slot = self.process.lock();
         let process = slot.insert(Process::spawn(&self.tmpdir)?);
         let directory = process.directory.path().to_owned();
         let log = directory.join(LOG);
@@ -175,7 +182,7 @@ impl Pmix {
         process.socket.set_read_timeout(None)?;
 
         let socket = process.socket.clone();
-        let orders = lock(&self.unread_orders).take();
+        let orders = self.unread_orders.lock().take();
         process.threads.push(thread::Builder::new().spawn(move || {
             // The other thread reports the end of the child.
             let _ = orders
@@ -188,9 +195,10 @@ impl Pmix {
         let socket = process.socket.clone();
         let link = self.link.clone();
         let orders = self.orders.clone();
+        let connections = self.connections.clone();
         let is_stopping = self.is_stopping.clone();
         process.threads.push(thread::Builder::new().spawn(move || {
-            let error = follow(&socket, &link, &orders);
+            let error = follow(&socket, &link, &connections, &orders);
             if !is_stopping.load(Ordering::SeqCst) {
                 link.fail(&format!("the PMIx server has ended: {}", failure(&log, &error)));
             }
@@ -200,7 +208,12 @@ impl Pmix {
 }
 
 /// Handles the child's reports until it has ended.
-fn follow(socket: &UnixStream, link: &Link, orders: &Sender<Option<Order>>) -> io::Error {
+fn follow(
+    socket: &UnixStream,
+    link: &Link,
+    connections: &Connections,
+    orders: &Sender<Option<Order>>,
+) -> io::Error {
     loop {
         let order = match channel::read(socket) {
             Err(error) => return error,
@@ -212,6 +225,10 @@ fn follow(socket: &UnixStream, link: &Link, orders: &Sender<Option<Order>>) -> i
             }
             Ok(Report::Finalize { rank }) => {
                 link.program_finished(rank);
+                // Otherwise a task has yet to connect for a program that another one runs.
+                if link.are_tasks_in_one_program() {
+                    connections.end_program();
+                }
                 Some(Order::Release { rank })
             }
             Ok(Report::Abort { rank, code, reason }) => {

@@ -3,13 +3,14 @@
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::os::unix::net::UnixStream;
 use std::ptr::null;
-use std::sync::{Mutex, OnceLock};
+use std::sync::OnceLock;
+
+use parking_lot::Mutex;
 
 use super::channel::{self, Order, Report};
 use super::library::{
     COMPLETED, Library, Module, NOT_FOUND, NOT_SUPPORTED, OnDone, Proc, SUCCESS, Status, Value, WILDCARD,
 };
-use crate::lock;
 use crate::message::{Content, Fence};
 use crate::plan::Plan;
 
@@ -55,17 +56,17 @@ unsafe impl Send for Pending {}
 impl Host {
     fn report(&self, report: &Report) {
         // The main thread sees the same end of the socket.
-        let _the_step_has_ended = channel::write(&lock(&self.reports), report);
+        let _the_step_has_ended = channel::write(&self.reports.lock(), report);
     }
 
     fn ask(&self, report: &Report, pending: Pending) -> Status {
-        lock(&self.pending).push(pending);
+        self.pending.lock().push(pending);
         self.report(report);
         SUCCESS
     }
 
     fn answer(&self, awaited: &Awaited, status: Status, data: Vec<u8>) {
-        let oldest = lock(&self.pending).extract_if(.., |pending| pending.awaited == *awaited).next();
+        let oldest = self.pending.lock().extract_if(.., |pending| pending.awaited == *awaited).next();
         let Some(Pending { callback, context, .. }) = oldest else { return };
         match callback {
             Callback::Done(None) => {}

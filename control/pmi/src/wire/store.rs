@@ -1,11 +1,12 @@
 //! The keys and values of PMI on one host. A fence copies the new ones to every host, so no reading needs the hub.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::mapping;
 use crate::link::Link;
-use crate::lock;
 use crate::message::{DATA_BYTES_MAX, Fence, too_much_data};
 
 /// A value that only the tasks of one host see.
@@ -51,7 +52,7 @@ impl Store {
     }
 
     pub fn put(&self, key: &str, value: &str) -> Result<(), String> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let old = state.unsent.insert(key.to_owned(), value.to_owned());
         state.account(key, value, old)
     }
@@ -61,12 +62,12 @@ impl Store {
         if key == mapping::KEY {
             return self.mapping.get_or_init(|| mapping::of(&self.link.plan)).clone();
         }
-        let state = lock(&self.state);
+        let state = self.state.lock();
         state.values.get(key).or(state.unsent.get(key)).cloned()
     }
 
     pub fn put_on_host(&self, program: u32, key: &str, value: &str) -> Result<(), String> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let old = state.host_values.insert(key.to_owned(), HostValue { program, value: value.to_owned() });
         self.changed.notify_all();
         state.account(key, value, old.map(|old| old.value))
@@ -85,12 +86,12 @@ impl Store {
     }
 
     pub fn completed_fences(&self) -> u64 {
-        lock(&self.state).completed_fences
+        self.state.lock().completed_fences
     }
 
     /// Returns when all tasks of the step have called it.
     pub fn fence(&self) -> Result<(), String> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let number = state.completed_fences;
         state.arrived += 1;
         if state.arrived == self.link.plan.own_host().ranks.len() {
@@ -98,7 +99,7 @@ impl Store {
             let unsent = std::mem::take(&mut state.unsent);
             state.bytes -= unsent.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
             drop(state);
-            let data = postcard::to_stdvec(&unsent).map_err(|error| error.to_string())?;
+            let data = postcard::to_vec(&unsent).map_err(|error| error.to_string())?;
             if let Some(all) = self.link.arrive(Fence::Pmi, data) {
                 self.complete_fence(&all)?;
             }
@@ -113,7 +114,7 @@ impl Store {
 
     /// `data` has one map from each host.
     pub fn complete_fence(&self, mut data: &[u8]) -> Result<(), String> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         while !data.is_empty() {
             let (values, rest) = postcard::take_from_bytes::<BTreeMap<&str, &str>>(data)
                 .map_err(|error| format!("the data of a PMI fence cannot be read: {error}"))?;
@@ -130,13 +131,14 @@ impl Store {
 
     /// Ends all waiting.
     pub fn close(&self) {
-        lock(&self.state).is_closed = true;
+        self.state.lock().is_closed = true;
         self.changed.notify_all();
     }
 
     fn wait_until(&self, is_ready: impl Fn(&State) -> bool) -> MutexGuard<'_, State> {
-        let waited = self.changed.wait_while(lock(&self.state), |state| !state.is_closed && !is_ready(state));
-        waited.unwrap_or_else(PoisonError::into_inner)
+        let mut state = self.state.lock();
+        self.changed.wait_while(&mut state, |state| !state.is_closed && !is_ready(state));
+        state
     }
 }
 
@@ -169,7 +171,7 @@ mod tests {
     #[test]
     fn the_limit_counts_only_values_that_are_kept() {
         let store = store();
-        lock(&store.state).bytes = DATA_BYTES_MAX - 10;
+        store.state.lock().bytes = DATA_BYTES_MAX - 10;
         for _ in 0..5 {
             store.put("k", "1234").unwrap();
             store.fence().unwrap();

@@ -15,6 +15,7 @@ use crate::step::{Outcome, Step};
 
 const RANKS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/clients/ranks.c");
 const WITH_PMI2: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/with_pmi2.c");
+const LATE_CLOSE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/late_close.c");
 const SUM: &str = "sum 6, 2 here, on n0 n0 n1 n1\n";
 const WITHOUT_LIBRARY: [(&str, &str); 1] = [("BRICKYARD_PMIX_LIBRARY", "libpmix-missing.so")];
 
@@ -62,6 +63,14 @@ fn open_mpi_runs_as_one_program(dir: &Path) {
     runs_as_one_program(dir, "openmpi", Protocols::Pmix, 3);
     let on_demand = [("OMPI_MCA_pmix_base_async_modex", "1"), ("OMPI_MCA_pmix_base_collect_data", "0")];
     assert_prints(&Step { variables: &on_demand, ..Step::default() }.run(dir, "./ranks"), SUM);
+}
+
+/// Rank 1 closes its first connection when rank 0 could be in the first fence of the second program.
+fn a_program_waits_for_the_connections_of_the_last_one(dir: &Path) {
+    compile(dir, "openmpi");
+    succeed(Command::new("cc").args([LATE_CLOSE, "-shared", "-fPIC", "-o", "late.so"]).current_dir(dir));
+    let script = "[ $RANK != 1 ] || late=$PWD/late.so; LD_PRELOAD=$late ./ranks && ./ranks";
+    assert_prints(&Step::default().run(dir, script), &SUM.repeat(2));
 }
 
 fn a_failure_ends_the_step(dir: &Path, library: &str) {
@@ -201,6 +210,7 @@ fn main() -> ExitCode {
     let trials = trials![
         mpich_runs_as_one_program,
         open_mpi_runs_as_one_program,
+        a_program_waits_for_the_connections_of_the_last_one,
         a_failure_in_mpich_ends_the_step,
         a_failure_in_open_mpi_ends_the_step,
         libpmi2_exchanges_values,

@@ -7,7 +7,6 @@ use files::layout::Layout;
 use files::names::{HostNames, find_host};
 use files::sealed::MESSAGE_MAX;
 use files::{At, Error, Result, text_file};
-use plan::config::gates;
 use plan::config::hosts::{self, ALL_HOSTS};
 use plan::config::queues::ParallelEnvironment;
 use plan::config::resources::Resource;
@@ -256,8 +255,7 @@ impl Files {
         if let Some((name, _)) = texts.iter().find(|(_, text)| text.len() as u64 > MESSAGE_MAX) {
             return Err(text_file::refuse(&self.layout.config().join(name), None, "it is larger than 1 MiB"));
         }
-        let settings = Settings::parse(&texts, &self.layout.config())?;
-        gates::check_settings(&self.layout, &settings, &texts).map(|()| settings)
+        Settings::parse(&texts, &self.layout.config())
     }
 
     /// Writes the files in the order of their changes, if the configuration is valid with all of them.

@@ -6,14 +6,15 @@ use std::path::Path;
 
 use files::disk::Disk;
 use files::layout::Layout;
-use files::names::{HostNames, find_host};
+use files::names::{HostNames, find_host, same_host};
 use files::{Error, Result};
 use plan::config::{hosts, queues, users};
-use toml_edit::{Array, Item, value};
+use toml_edit::{Array, Item, Table, value};
 
 use super::document::{Files, blank, new_object};
 use super::forms::{self, combine};
 use super::kinds::{self, Kind};
+use super::per_host;
 use crate::lists::list;
 
 /// Where a host belongs.
@@ -119,6 +120,51 @@ pub fn move_hosts(root: &Path, moves: &[Move<'_>]) -> Result<()> {
     let removed = moves.iter().filter(|one| one.to.is_none());
     let mut removed = removed.filter_map(|one| agents.find(one.host).ok().flatten());
     removed.try_for_each(|host| Disk::default().remove(&layout.status().join(host)))
+}
+
+/// Puts a new name in the place of a host's wherever the configuration names it, or removes it. The host's status goes too.
+///
+/// # Errors
+/// The files cannot be changed, or would be wrong afterwards.
+pub fn replace_host(root: &Path, host: &str, new: Option<&str>) -> Result<()> {
+    let layout = Layout::new(root);
+    let edit = || {
+        let mut files = Files::lock(&layout, queues::FILE)?;
+        replace_in_lists(&mut files, &kinds::QUEUE, host, new);
+        let mut files = files.turn_to(hosts::FILE)?;
+        replace_in_lists(&mut files, &kinds::HOST_GROUP, host, new);
+        replace_in_lists(&mut files, &kinds::MAINTENANCE, host, new);
+        if let Some(mut table) = files.entry(&kinds::HOST, host) {
+            table["name"] = value(new.unwrap_or(host));
+            files.put(&kinds::HOST, host, new.map(|_| table));
+        }
+        files.commit()
+    };
+    edit().map_err(refused)?;
+    let agents = HostNames::of_agents(&layout)?;
+    agents.find(host)?.map_or(Ok(()), |agent| Disk::default().remove(&layout.status().join(agent)))
+}
+
+/// Replaces a host in the lists `hosts` of all objects of a kind, and among the keys of their `on`.
+fn replace_in_lists(files: &mut Files, kind: &Kind, host: &str, new: Option<&str>) {
+    for mut table in files.tables(kind) {
+        let mut is_changed = false;
+        if let Some(listed) = table.get_mut("hosts").and_then(Item::as_array_mut) {
+            let count = listed.len();
+            listed.retain(|entry| entry.as_str().is_none_or(|entry| !same_host(entry, host)));
+            is_changed = listed.len() < count;
+            listed.extend(new.filter(|_| is_changed));
+        }
+        for (key, values) in per_host::tables(&table).into_iter().filter(|(key, _)| same_host(key, host)) {
+            let renamed = new.map(|new| (new.to_owned(), values));
+            per_host::put_tables(&mut table, [(key, Table::new())].into_iter().chain(renamed).collect());
+            is_changed = true;
+        }
+        if let Some(name) = table.get("name").and_then(Item::as_str).map(str::to_owned).filter(|_| is_changed)
+        {
+            files.put(kind, &name, Some(table));
+        }
+    }
 }
 
 /// Adds a user to an access list, or removes the user from it.

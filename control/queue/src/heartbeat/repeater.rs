@@ -4,7 +4,7 @@
 //!    (`late_heartbeat_is_repeated_until_the_work_is_stuck`).
 //! 2. It sets only the attribute, so it never waits for a brick (`large_status_is_repeated_without_file_data`).
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use files::layout::Layout;
@@ -13,6 +13,7 @@ use files::watch::POLL;
 use files::{At, Result, Stop, WarnOnce, disk, sealed};
 use ha::background::Background;
 use ha::stall::StallDetector;
+use parking_lot::Mutex;
 use rustix::fs::XattrFlags;
 
 use super::{ATTRIBUTE, ATTRIBUTE_MAX};
@@ -34,11 +35,6 @@ impl Last {
     fn overdue_at(&self) -> Instant {
         self.at + self.period + self.period / 4
     }
-}
-
-/// No thread holds this lock during a file operation.
-fn lock(last: &Mutex<Last>) -> MutexGuard<'_, Last> {
-    last.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Dropping it ends the thread, and waits for that.
@@ -67,14 +63,14 @@ impl Repeater {
 
     /// Notes a heartbeat that the agent has just written.
     pub fn note(&self, status: HostStatus) {
-        let mut last = lock(&self.last);
+        let mut last = self.last.lock();
         last.status = status;
         last.at = Instant::now();
     }
 
     /// Sets the longest regular time between two heartbeats.
     pub fn set_period(&self, period: Duration) {
-        lock(&self.last).period = period;
+        self.last.lock().period = period;
     }
 }
 
@@ -93,7 +89,7 @@ impl Worker {
     fn run(mut self, done: &Stop) {
         let mut warn_once = WarnOnce::default();
         loop {
-            let pause = lock(&self.last).overdue_at().saturating_duration_since(Instant::now());
+            let pause = self.last.lock().overdue_at().saturating_duration_since(Instant::now());
             if done.wait(pause.min(POLL)) {
                 return;
             }
@@ -106,7 +102,7 @@ impl Worker {
     fn step(&mut self, now: Instant) -> Result<()> {
         let is_stuck = self.stall.is_stuck(now);
         let status = {
-            let mut last = lock(&self.last);
+            let mut last = self.last.lock();
             if now < last.overdue_at() {
                 return Ok(());
             }
@@ -173,7 +169,7 @@ mod tests {
         let (_dir, layout) = cluster();
         let progress = Progress::default();
         let mut worker = worker_after(&layout, status(), &progress);
-        let mut now = lock(&worker.last).at;
+        let mut now = worker.last.lock().at;
         let limit_s = STUCK_AFTER.as_secs();
         assert_eq!(changes_in(&mut worker, &mut now, 9), 0);
         assert_eq!(changes_in(&mut worker, &mut now, limit_s - 9), limit_s / 10);
@@ -188,7 +184,7 @@ mod tests {
         let mut large = status();
         large.details.fullest = Some("x".repeat(ATTRIBUTE_MAX));
         let mut worker = worker_after(&layout, large.clone(), &Progress::default());
-        let mut now = lock(&worker.last).at;
+        let mut now = worker.last.lock().at;
         assert_eq!(changes_in(&mut worker, &mut now, 10), 1);
         assert_eq!(read(&layout, "n").unwrap(), Some(HostStatus { beat: BEAT_STEP, ..status() }));
         assert_eq!(sealed::read_json::<HostStatus>(HOST, &layout.status().join("n")).unwrap(), Some(large));

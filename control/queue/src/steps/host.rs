@@ -6,7 +6,7 @@ use plan::steps::binding::{self, CpuBind, CpuOptions, GpuBind, JobGpu, Level};
 use plan::{Ranges, RunKey};
 use serde::{Deserialize, Serialize};
 
-/// Has the [`Shares`] of a job. A job that release 0.3.0 has started lacks it.
+/// Has the [`Shares`] of a job.
 pub const SHARES: &str = "BRICKYARD_SHARES";
 /// Has the job's [`HostShare`].
 pub const HOST_SHARE: &str = "BRICKYARD_HOST_SHARE";
@@ -107,7 +107,6 @@ pub fn bind(start: &mut Start) {
     let Some(share) = decode::<HostShare>(start.environment.get(HOST_SHARE)) else { return };
     let cpus = bind_cpus(step, &placement, &share.cpus());
     if !share.gpus.is_empty() {
-        step.gpus_per_task = None;
         bind_gpus(step, &placement, &share.gpus, &cpus);
     }
 }

@@ -1,7 +1,7 @@
 //! The files of a run's steps as `srun` writes them.
 //!
 //! The table has the next number in four bytes, and then the parts of the live steps in JSON. The lock on its first byte
-//! gives a process its turn. Release 0.3.0 uses the same number and lock in the job's local file.
+//! gives a process its turn.
 //!
 //! 1. A step's resources are free once its `srun` has ended in any way (`a_killed_step_frees_its_parts`).
 //! 2. Neither file grows with the number of steps (`the_files_stay_small`).

@@ -11,15 +11,16 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::Duration;
 
+use files::shell::quote;
 use files::{At, Error, Result, disk, refuse};
 use ha::stream::CHUNK_BYTES;
 
 use super::Client;
 use super::session::Session;
+use crate::access;
 use crate::archive::{self, Old, Omissions, Packer, Rule};
 use crate::image::Progress;
 use crate::stream_kind::Kind;
-use crate::{access, quote};
 
 /// The longest first line of a download.
 const HEADER_MAX: u64 = 16;

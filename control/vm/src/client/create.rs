@@ -86,7 +86,7 @@ fn user_data(path: &Path) -> Result<String> {
 }
 
 /// Makes a key pair in a staged directory, and returns the public key.
-fn make_key(staging: &Staging, name: &str, comment: &str) -> Result<String> {
+pub(super) fn make_key(staging: &Staging, name: &str, comment: &str) -> Result<String> {
     let (path, public) = (staging.path().join(name), staging.path().join(format!("{name}.pub")));
     let mut command = Command::new("ssh-keygen");
     command.args(["-q", "-t", "ed25519", "-N", "", "-C", comment, "-f"]).arg(&path).stdin(Stdio::null());
@@ -128,6 +128,12 @@ fn media(root: &Path, name: &str, template: &Template, cds: &[PathBuf]) -> Resul
     Ok(Spec { image, image_identity, format, append, firmware, cdroms, ..Spec::default() })
 }
 
+/// Refuses a name that a VM has.
+pub(super) fn check_name(layout: &Layout, name: &str) -> Result<()> {
+    check_label("VM", name)?;
+    if exists(&layout.vms().join(name))? { Err(staging::taken("VM", name)) } else { Ok(()) }
+}
+
 impl Blueprint {
     /// Reads the files that a template names, and fills in the defaults.
     pub fn new(client: &Client, name: &str, template: &Template) -> Result<Blueprint> {
@@ -160,6 +166,7 @@ impl Blueprint {
             requires: template.requires.clone().unwrap_or_default(),
             placement: template.placement,
             ha: template.ha.unwrap_or(false),
+            autostart: template.autostart.unwrap_or(false),
             cpu: template.cpu.clone(),
             firmware: template.firmware.unwrap_or(media.firmware),
             display: template.display.unwrap_or(true),
@@ -179,11 +186,6 @@ impl Blueprint {
     /// The same under another name.
     pub(crate) fn called(&self, name: String, hostname: String) -> Blueprint {
         Blueprint { name, spec: Spec { hostname, ..self.spec.clone() }, ..self.clone() }
-    }
-
-    pub(super) fn check_name(&self, layout: &Layout) -> Result<()> {
-        check_label("VM", &self.name)?;
-        if exists(&layout.vms().join(&self.name))? { Err(staging::taken("VM", &self.name)) } else { Ok(()) }
     }
 
     /// Refuses a CD for the members of a `group`, which are made again from their image alone.

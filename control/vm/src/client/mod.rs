@@ -1,5 +1,6 @@
 //! The users' operations on VMs. Each sends a request to the master, and waits for its effect in the records.
 
+mod clone;
 pub(crate) mod copy;
 pub(crate) mod create;
 pub(crate) mod display;
@@ -203,7 +204,7 @@ impl Client {
 
     /// Makes the directories of VMs and calls `then` with their names. Removes them all if anything fails.
     pub fn create(&self, blueprints: &[Blueprint], then: impl FnOnce(&[String]) -> Result<()>) -> Result<()> {
-        blueprints.iter().try_for_each(|blueprint| blueprint.check_name(&self.layout))?;
+        blueprints.iter().try_for_each(|blueprint| create::check_name(&self.layout, &blueprint.name))?;
         let (mut names, mut outcome) = (Vec::new(), Ok(()));
         for batch in blueprints.chunks(BUILDERS) {
             std::thread::scope(|scope| {
@@ -274,6 +275,14 @@ impl Client {
         refuse(format!("{name}: {}", vm.note))
     }
 
+    /// Records a VM whose directory was restored.
+    ///
+    /// # Errors
+    /// The master refuses it.
+    pub fn adopt(&self, name: &str) -> Result<()> {
+        self.ask(&[name.to_owned()], &Action::Define)
+    }
+
     /// Asks for an action that ends the VMs' runs, and waits for that. Returns those that did not power off in time.
     fn end_runs(&self, names: &[String], action: &Action) -> Result<Vec<String>> {
         let before = self.machines()?;
@@ -300,7 +309,7 @@ impl Client {
     /// Stops VMs and starts them with their `vm.toml`. `power_cut` gets each that did not power off in time.
     ///
     /// # Errors
-    /// As for [`Client::start`]. A VM whose settings are refused keeps running.
+    /// As for [`Client::start`]. A VM whose settings are refused, or that would find no host, keeps running.
     pub fn restart(
         &self,
         names: &[String],

@@ -106,11 +106,6 @@ impl Client {
     ) -> Result<(Session<'_>, Sender)> {
         let (dir, begun) = (Arc::new(self.directory(vm)?), Instant::now());
         let run = self.wait_for_run(vm, patience)?;
-        if kind != Kind::Plain && !run.is_current {
-            return refuse(format!(
-                "release 0.2.0 has started the VM {vm}, and cannot do this: migrate the VM, or stop and start it"
-            ));
-        }
         let needs = match kind {
             Kind::Plain | Kind::Input | Kind::Download | Kind::Upload if !words.is_empty() => {
                 ": its guest has to run qemu-guest-agent"

@@ -60,6 +60,8 @@ pub struct Change {
     pub placement: Option<Placement>,
     /// Whether it restarts after a fault.
     pub ha: Option<bool>,
+    /// Whether it starts again with its host.
+    pub autostart: Option<bool>,
     /// Whether it is protected from deletion.
     pub protected: Option<bool>,
 }
@@ -133,13 +135,14 @@ impl Change {
         spec.requires = new.requires.unwrap_or(spec.requires);
         spec.placement = new.placement.or(spec.placement);
         spec.ha = new.ha.unwrap_or(spec.ha);
+        spec.autostart = new.autostart.unwrap_or(spec.autostart);
         spec.protected = new.protected.unwrap_or(spec.protected);
         let files = self.apply_to_disks(&mut spec, dir)?;
         spec.check().map(|()| (spec, files))
     }
 }
 
-/// Whether a VM runs with other settings than those of `spec`. Its lifetime and its protection apply at once.
+/// Whether a VM runs with other settings than those of `spec`. Its lifetime, its protection and `autostart` apply at once.
 fn needs_restart(vm: &Vm, spec: Spec) -> bool {
     let Spec { version, hours, protected, .. } = vm.spec;
     vm.run.is_some() && vm.spec != Spec { version, hours, protected, ..spec }

@@ -91,7 +91,7 @@ pub struct Status {
     pub cpus: u32,
     /// Its memory.
     pub memory: Size,
-    /// KVM or TCG, while it runs. A run that release 0.2.0 has started does not say.
+    /// KVM or TCG, while it runs.
     pub accelerator: Option<Accelerator>,
     /// Why it has fallen back to emulation.
     pub emulation_reason: Option<String>,
@@ -105,6 +105,8 @@ pub struct Status {
     pub cdroms: Vec<String>,
     /// Whether it restarts after a fault.
     pub ha: bool,
+    /// Whether it starts again with its host.
+    pub autostart: bool,
     /// Its cards.
     pub interfaces: Vec<Interface>,
     /// When its lifetime ends, in milliseconds since 1970.
@@ -161,6 +163,7 @@ impl Status {
             display: vm.spec.display,
             cdroms: vm.spec.cdroms.clone(),
             ha: vm.spec.ha,
+            autostart: vm.spec.autostart,
             interfaces: interfaces.collect(),
             expires_ms: vm.expires_ms,
             protected: vm.protected,

@@ -7,14 +7,15 @@
 use files::Result;
 use files::disk::{self, Disk};
 use files::sealed::{self, Kind};
+use files::shell::quote;
 use files::user_dir::UserDir;
 use files::watch::POLL;
 use ha::stream::Frame;
 use serde::{Deserialize, Serialize};
 
+use crate::Status;
 use crate::guest::Guest;
 use crate::seed::{MEMBERS, ON_CHANGE};
-use crate::{Status, quote};
 
 // Names in a VM's directory.
 pub(crate) const OUTCOME: &str = "members.applied";

@@ -5,10 +5,10 @@ mod command;
 
 use std::io;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use files::{At, Result, refuse};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::qemu::Qemu;
 use agent::Agent;
@@ -33,7 +33,7 @@ impl Guest {
     }
 
     fn agent(&self) -> MutexGuard<'_, Agent> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Waits until the guest's agent answers. `check` can end the wait with an error.

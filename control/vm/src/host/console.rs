@@ -5,12 +5,12 @@ use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use files::disk::Disk;
 use files::user_dir::UserDir;
 use files::{At, Result};
+use parking_lot::Mutex;
 use rustix::fs::OFlags;
 
 use crate::client::session::LOGS;
@@ -41,7 +41,7 @@ impl Console {
         let (mut buffer, mut log) = (vec![0; 64 << 10], None);
         while let Ok(length @ 1..) = (&self.socket).read(&mut buffer) {
             let output = &buffer[..length];
-            let mut listeners = self.listeners.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut listeners = self.listeners.lock();
             listeners
                 .retain(|to| !matches!(to.try_send(output.to_vec()), Err(TrySendError::Disconnected(_))));
             drop(listeners);
@@ -57,7 +57,7 @@ impl Console {
     /// The output from now on.
     pub fn listen(&self) -> Receiver<Vec<u8>> {
         let (sender, receiver) = sync_channel(BACKLOG);
-        self.listeners.lock().unwrap_or_else(PoisonError::into_inner).push(sender);
+        self.listeners.lock().push(sender);
         receiver
     }
 

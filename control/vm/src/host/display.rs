@@ -6,10 +6,10 @@ use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use files::{At, Result};
 use ha::stream::{CHUNK_BYTES, Frame, Received, Receiver, Sender};
+use parking_lot::Mutex;
 use serde_json::json;
 
 use super::qmp::Qmp;
@@ -43,7 +43,7 @@ impl Display {
     }
 
     fn connect(&self) -> Result<UnixStream> {
-        let mut monitor = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut monitor = self.0.lock();
         let ((qmp, is_ready), (socket, far)) =
             (&mut *monitor, UnixStream::pair().at("make a socket for", this())?);
         if !*is_ready {

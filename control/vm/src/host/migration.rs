@@ -7,7 +7,7 @@
 
 use std::fs::File;
 use std::io::Read;
-use std::net::{Shutdown, SocketAddrV4, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::os::fd::{AsFd, RawFd};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -68,8 +68,8 @@ struct Transfer {
 }
 
 impl Transfer {
-    fn connect(address: SocketAddrV4) -> Result<Transfer> {
-        let socket = TcpStream::connect_timeout(&address.into(), STALL_MAX)
+    fn connect(address: SocketAddr) -> Result<Transfer> {
+        let socket = TcpStream::connect_timeout(&address, STALL_MAX)
             .and_then(|socket| socket.set_nodelay(true).map(|()| socket));
         let socket = socket.map_err(|error| Error::Refused(format!("{address} does not answer: {error}")))?;
         Ok(Transfer { socket, sent: 0, since: Instant::now() })
@@ -119,12 +119,13 @@ impl Supervisor<'_> {
             .address
             .ok_or(End::Failed("its agent knows no address: give it --address".into()))?;
         self.prepare(files.number, "server", &key)?;
-        self.qmp.call("migrate-incoming", json!({ "uri": format!("tcp:{address}:0") }))?;
+        self.qmp
+            .call("migrate-incoming", json!({ "uri": format!("tcp:{}", SocketAddr::new(address, 0)) }))?;
         let port = self.qmp.order("query-migrate")?["socket-address"][0]["port"]
             .as_str()
             .and_then(|port| port.parse().ok());
         let port = port.ok_or(End::Failed("QEMU does not say where it listens".into()))?;
-        files.invite(&Invitation { address: SocketAddrV4::new(address, port), key })?;
+        files.invite(&Invitation { address: SocketAddr::new(address, port), key })?;
         loop {
             match (RunFiles { number: from, ..files }).handover(files.number) {
                 Ok(Some(Handover::Target)) => return Ok(()),

@@ -11,9 +11,9 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 
 use files::{At, Result, refuse};
+use parking_lot::Mutex;
 
 const PAUSE: u8 = b'p';
 const RESUME: u8 = b'r';
@@ -96,7 +96,7 @@ impl Pauser {
 
     /// Calls `work` while the guest is stopped and QEMU has flushed its disks.
     pub fn during_pause(&self, work: impl FnOnce() -> Result<()>) -> Result<()> {
-        let socket = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let socket = self.0.lock();
         if !ask(&socket, PAUSE)? {
             return refuse("the guest cannot be paused now: it may be stopping or migrating".into());
         }

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::mpsc::RecvTimeoutError;
 use std::time::Instant;
 
+use files::shell::quote;
 use files::user_dir::UserDir;
 use files::watch::{Changes, Interest, POLL, Watch};
 use files::{Result, Stop, refuse};
@@ -14,7 +15,6 @@ use super::display::Display;
 use super::pause::Pauser;
 use crate::client::session::{LOST, STREAMS};
 use crate::guest::{Guest, Input, PIECE_BYTES, Pipes};
-use crate::quote;
 use crate::snapshot::{Draft, GuestState};
 use crate::stream_kind::Kind;
 

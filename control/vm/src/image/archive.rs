@@ -99,7 +99,7 @@ fn list_tar(mut file: &File) -> io::Result<(Vec<Member>, Option<String>)> {
 fn zip_member((index, line): (usize, &str)) -> Option<Member> {
     let (size, rest) = line.trim_start().split_once(' ')?;
     let name = rest.split_once(':')?.1.split_once("   ")?.1;
-    Some(Member { index, name: name.to_owned(), size: size.parse().ok()? }).filter(|_| !name.ends_with('/'))
+    (!name.ends_with('/')).then_some(Member { index, name: name.to_owned(), size: size.parse().ok()? })
 }
 
 fn names<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {

@@ -89,7 +89,7 @@ pub(super) fn open_source(path: &Path) -> Result<File> {
     match (File::open(path), path.to_str().filter(|text| text.contains("://"))) {
         (Err(_), Some(url)) => refuse(format!(
             "Brickyard downloads nothing: fetch the file with `curl -fLO {}`, and then give its name",
-            crate::quote(url)
+            files::shell::quote(url)
         )),
         (opened, _) => opened.at("open", path),
     }

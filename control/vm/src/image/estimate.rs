@@ -68,7 +68,12 @@ impl<'a> Estimator<'a> {
         let mut windows = 0;
         for offset in (0..size).step_by(BUFFER_BYTES) {
             let Bytes(bytes) = Bytes::read(self.input, offset, BUFFER_BYTES)?;
-            windows += bytes.chunks_exact(WINDOW_BYTES).filter(|window| self.is_repetitive(window)).count();
+            windows += bytes
+                .as_chunks::<WINDOW_BYTES>()
+                .0
+                .iter()
+                .filter(|window| self.is_repetitive(*window))
+                .count();
         }
         Ok((windows * WINDOW_BYTES) as u64)
     }

@@ -35,7 +35,7 @@ fn unescape(reference: &str) -> String {
         let digits = part.get(..2).filter(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()));
         match digits.and_then(|digits| u8::from_str_radix(digits, 16).ok()) {
             Some(byte) => name.extend([byte].into_iter().chain(part.bytes().skip(2))),
-            None => name.extend([b'%'].into_iter().chain(part.bytes())),
+            None => name.extend("%".bytes().chain(part.bytes())),
         }
     }
     String::from_utf8_lossy(&name).into_owned()

@@ -20,18 +20,19 @@ use std::time::{Duration, Instant};
 
 use files::disk::{self, Disk, UNFINISHED};
 use files::layout::Layout;
+use files::shell::quote;
 use files::{At, Error, Result, refuse};
 use ha::hook;
 use ha::stream::Frame;
 use queue::grant::JobVm;
 
+use crate::access;
 use crate::archive::{self, Listing, Omissions, Packer};
 use crate::guest::Guest;
 use crate::image::{DISK, Firmware, Format, INITRD, Image, KERNEL, UEFI_CODE, UEFI_VARS};
 use crate::paths::VmPaths;
 use crate::qemu::{self, Qemu, ROOT_DISK};
 use crate::seed::{self, Seed};
-use crate::{access, quote};
 
 /// Where the job's files lie in the guest.
 const HOME: &str = "/var/tmp/job";

@@ -4,12 +4,12 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use files::shell::quote;
 use files::{Result, mounts};
 use ha::stream::Frame;
 
 use super::HOME;
 use crate::guest::{Guest, Pipes};
-use crate::quote;
 
 /// The most bytes of paths that a guest reports.
 const REPORT_MAX_BYTES: usize = 64 << 10;

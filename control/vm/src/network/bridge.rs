@@ -3,11 +3,11 @@
 //! The host keeps a copy of the plan that it has applied, and removes only what that copy names.
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::path::Path;
 
 use files::Result;
-use files::disk::{self, Disk};
+use files::disk::Disk;
 use files::layout::Layout;
 use plan::config::networks::{DEVICE_PREFIX, Network};
 use queue::paths::QueuePaths;
@@ -43,14 +43,11 @@ pub(crate) fn follow(layout: &Layout, local: &Path, host: &str) -> Result<()> {
     apply(local, host, &wanted)
 }
 
-/// Takes over the bridges that exist when an agent starts. Brickyard 0.2.0 filtered them in nftables.
+/// Takes over the bridges that exist when an agent starts.
 pub(crate) fn adopt(local: &Path, host: &str) -> Result<()> {
     let _turn = lock(local)?;
     for (id, overlay) in read(local)?.iter().filter(|(id, _)| exists(&bridge(**id))) {
         set_filter(*id, host, overlay)?;
-        // `delete` fails without a table. A host without `nft` has none.
-        let table = format!("table inet brickyard_{id}");
-        disk::optional(run_script("nft", &format!("{table}\ndelete {table}\n")))?;
     }
     Ok(())
 }
@@ -71,7 +68,10 @@ pub(super) fn apply(local: &Path, host: &str, wanted: &Overlays) -> Result<()> {
     }
     let mut failed_gateway = Ok(());
     let mut done = wanted.clone();
-    for id in applied.keys().filter(|id| !wanted.contains_key(id)) {
+    // A tunnel cannot change its family.
+    let stays =
+        |id: &u32, old| wanted.get(id).is_some_and(|new| uses_ipv6(host, new) == uses_ipv6(host, old));
+    for (id, _) in applied.iter().filter(|(id, old)| !stays(id, old)) {
         let devices = [tunnel(*id), bridge(*id)].into_iter().filter(|device| exists(device));
         run_script("ip", &devices.map(|device| format!("link delete {device}\n")).collect::<String>())?;
     }
@@ -116,14 +116,20 @@ fn set_filter(id: u32, host: &str, overlay: &Overlay) -> Result<()> {
     run_script("tc", &filter::of_bridge(&bridge(id), own, &overlay.network)).map(drop)
 }
 
+fn uses_ipv6(host: &str, overlay: &Overlay) -> bool {
+    overlay.members.get(host).and_then(|member| member.endpoint).is_some_and(|address| address.is_ipv6())
+}
+
 fn devices(id: u32, host: &str, overlay: &Overlay, before: Option<&Overlay>) -> String {
     let (bridge, tunnel, mtu) = (bridge(id), tunnel(id), overlay.network.mtu());
     let cidr = |overlay: &Overlay| {
         Some(format!("{}/{}", overlay.members.get(host)?.address?, overlay.network.subnet.prefix_len()))
     };
     let old = before.and_then(cidr).filter(|old| Some(old) != cidr(overlay).as_ref());
+    // The family of `local` is that of the tunnel's socket.
+    let local = if uses_ipv6(host, overlay) { " local ::" } else { "" };
     let lines = [
-        (!exists(&tunnel)).then(|| format!("link add {tunnel} type vxlan id {id} dstport {PORT}")),
+        (!exists(&tunnel)).then(|| format!("link add {tunnel} type vxlan id {id} dstport {PORT}{local}")),
         Some(format!("link set {tunnel} mtu {mtu} master {bridge} up")),
         Some(format!("link set {bridge} mtu {mtu} up")),
         old.map(|old| format!("address delete {old} dev {bridge}")),
@@ -134,13 +140,13 @@ fn devices(id: u32, host: &str, overlay: &Overlay, before: Option<&Overlay>) -> 
 
 /// Sends broadcasts and frames for unknown addresses to every other member.
 fn flooding(id: u32, host: &str, overlay: &Overlay, before: Option<&Overlay>) -> String {
-    let peers = |overlay: &Overlay| -> BTreeSet<Ipv4Addr> {
+    let peers = |overlay: &Overlay| -> BTreeSet<IpAddr> {
         let own = overlay.members.get(host).and_then(|member| member.endpoint);
         overlay
             .members
             .values()
             .filter_map(|member| member.endpoint)
-            .filter(|peer| Some(*peer) != own)
+            .filter(|peer| Some(*peer) != own && peer.is_ipv6() == uses_ipv6(host, overlay))
             .collect()
     };
     let (new, old) = (peers(overlay), before.map(peers).unwrap_or_default());

@@ -262,19 +262,6 @@ fn a_host_reaches_its_guests_and_routes_to_them_only_with_host_access() {
 }
 
 #[test]
-fn an_agent_replaces_the_nftables_table_of_an_older_release() {
-    let local = new_host();
-    join_lab(&local, false);
-    sh(&format!("tc qdisc delete dev {BRIDGE} clsact; nft add table inet brickyard_4201"));
-    let (ann, request) =
-        (Tap::new(&card(ANN), local.path()).unwrap(), udp(mac_of(BRIDGE), mac(ANN), ANN, HOST));
-    eventually(|| reaches_host(&ann.file, &request));
-    bridge::adopt(local.path(), "h").unwrap();
-    assert!(!reaches_host(&ann.file, &request));
-    assert_eq!(sh("nft list tables"), "");
-}
-
-#[test]
 fn a_kept_descriptor_ends_with_the_run() {
     let local = new_host();
     join_lab(&local, false);

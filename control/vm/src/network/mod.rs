@@ -81,7 +81,10 @@ pub fn plan(machines: &Machines, settings: &Settings, hosts: &BTreeMap<String, H
                 Member { endpoint, address, is_gateway: network.nat && with_guests.contains(name) },
             )
         };
-        (id, Overlay { network: network.clone(), members: names.into_iter().map(member).collect() })
+        let members: BTreeMap<String, Member> = names.into_iter().map(member).collect();
+        let has_ipv6 =
+            members.values().any(|member| member.endpoint.is_some_and(|address| address.is_ipv6()));
+        (id, Overlay { network: if has_ipv6 { network.over_ipv6() } else { network.clone() }, members })
     };
     needed.into_iter().map(overlay).collect()
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use files::{At, Result};
 use plan::config::machines::Accelerator;
 
-use super::{KVM, Qemu, memory_file, this};
+use super::{KVM, Qemu, memory_file, processor, this};
 
 /// A probe that runs no code gets this long. One that works ends much sooner, unless the host is overloaded.
 const PROBE_WITHIN: Duration = Duration::from_secs(5);
@@ -44,7 +44,8 @@ fn why_missing(info: &str) -> String {
     format!("there is no {KVM}: {cause}")
 }
 
-/// Runs a firmware of two instructions. Some virtual hosts have a `/dev/kvm` that runs nothing.
+/// Runs a firmware of two instructions on the default processor. Some virtual hosts have a `/dev/kvm` that runs nothing. That of
+/// others boots only kernels that were built for it, and lacks features that every ordinary guest gets.
 fn probe(user: &str) -> Result<Option<String>> {
     /// `mov al, 21; out 0xf4, al`, at the reset vector. QEMU then exits with twice that number plus one.
     const CODE: [u8; 4] = [0xb0, 21, 0xe6, 0xf4];
@@ -55,6 +56,8 @@ fn probe(user: &str) -> Result<Option<String>> {
         .at("write a probe for", this())?;
     let fd = qemu.keep(firmware)?;
     qemu.args([
+        "-cpu",
+        &processor::option("x86-64-v2", true),
         "-m",
         "16M",
         "-bios",

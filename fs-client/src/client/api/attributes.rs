@@ -16,7 +16,6 @@ use wire::chunk::MAX_FILE_BYTES;
 use wire::id::{DataVersion, Ino, SessionId};
 use wire::meta::{Attr, AttrChanges, FsReply, FsRequest, Name, Ownership, SetTime, StatFs};
 use wire::status::FsError;
-use wire::version::Since;
 
 use super::Client;
 use crate::client::file::{Content, ContentToken, File, Inode};
@@ -82,6 +81,21 @@ impl Client {
             let state = inode.state();
             state.writers == 0 && !state.writeback.is_unflushed()
         })
+    }
+
+    /// Whether this client has the exclusive write lease of a file, or its delegation.
+    pub(crate) fn is_sole_writer(&self, ino: Ino) -> bool {
+        self.files.table.get(ino).is_some_and(|inode| self.files.owns(&inode)) || self.namespace().is_own(ino)
+    }
+
+    /// Identifies the read leases, if they are valid.
+    pub(crate) fn lease_generation(&self) -> Option<(u64, u64)> {
+        self.namespace().lease_generation()
+    }
+
+    /// Tries to resume the read leases, and identifies them if they are valid then.
+    pub(crate) async fn resume_leases(&self) -> Option<(u64, u64)> {
+        self.namespace().resume_leases().await
     }
 
     /// Counts this client's attribute flushes and delegated operations.
@@ -173,11 +187,6 @@ impl Client {
         checked: Option<Ownership>,
     ) -> Result<Attr, Error> {
         self.run("setattr", ino, self.set_attr_in((None, checked), None, ino, changes)).await
-    }
-
-    /// The field of a request for that condition, which stays empty until the cluster version allows it.
-    pub(super) fn condition(&self, checked: Option<Ownership>) -> Since<4, Option<Ownership>> {
-        Since(checked.and_then(|checked| checked.for_version(self.map().version())))
     }
 
     /// Changes attributes through an open file: nothing if it has lost a lock.
@@ -298,7 +307,7 @@ impl Client {
         if let Some(attr) = self.namespace().set_attr_here(ino, &changes) {
             return Ok(self.files.view(attr));
         }
-        let request = FsRequest::SetAttr { ino, changes, checked: self.condition(checked) };
+        let request = FsRequest::SetAttr { ino, changes, checked: checked.into() };
         let answer = self.namespace().call(request, session, self.rpc().deadline()).await?;
         self.attr_in(answer.reply)
     }

@@ -3,7 +3,7 @@
 use wire::id::Ino;
 use wire::meta::{ClassSetting, ClusterReply, ClusterRequest, PoolReply, PoolRequest};
 use wire::status::FsError;
-use wire::version::{Added, POOLS};
+use wire::version::Added;
 
 use super::Client;
 use crate::error::Error;
@@ -14,9 +14,6 @@ impl Client {
         let rpc = self.rpc();
         if rpc.is_restricted() {
             return Err(FsError::NotPermitted.into());
-        }
-        if rpc.map().version() < POOLS {
-            return Ok(Vec::new());
         }
         let work = async {
             let mut retry = rpc.retry();

@@ -4,7 +4,7 @@
 //! change. The client therefore commits it and flushes the size before it returns.
 //!
 //! Only blocks of a top layer can be shared in this way. A large file that is copied from its start shares its
-//! [layers](wire::layer) instead, which takes one request to the namespace.
+//! [layers](wire::layer) instead, which takes one request to the namespace. So does a whole file of a snapshot.
 //!
 //! 1. Both files keep their own bytes, whatever happens to the other (`clones_and_sources_keep_their_own_bytes`).
 
@@ -13,16 +13,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use wire::brick::WriteOp;
+use wire::chunk::MAX_FILE_BYTES;
 use wire::id::SessionId;
 use wire::layout::{FileLayout, Piece};
 use wire::meta::AttrChanges;
 use wire::ranges::Ranges;
 use wire::status::Status;
-use wire::version::LAYERS;
 
 use super::Client;
 use crate::client::file::{File, FileChunks, Turn};
-use crate::client::rpc::{Change, Fill, Stack};
+use crate::client::rpc::{Change, Fill, Stack, is_virtual};
 use crate::error::Error;
 
 /// The most bytes between two flushes. A quota is overrun by at most this much.
@@ -54,14 +54,20 @@ impl KnownSource {
     }
 }
 
+/// Whether a copy takes all chunks of a file in a snapshot. Their layers are sealed already, and sharing those works on a full
+/// disk.
+fn is_whole_from_snapshot(from: &File, span: Span) -> bool {
+    let source = from.inode.state();
+    is_virtual(from.ino()) && span.len == source.size() && !source.stored.attr.kept
+}
+
 impl Client {
     /// Copies a range by sharing the source's layers, if the destination then equals the start of the source. Returns
     /// whether it did.
     pub(super) async fn clone_layers(&self, from: &File, to: &File, span: Span) -> Result<bool, Error> {
         let end = span.to + span.len;
-        let is_worthwhile =
-            span.len > 0 && end >= MIN_LAYER_BYTES && span.from == span.to && from.ino() != to.ino();
-        if !is_worthwhile || self.map().version() < LAYERS {
+        let is_worthwhile = end >= MIN_LAYER_BYTES || is_whole_from_snapshot(from, span);
+        if !is_worthwhile || span.len == 0 || span.from != span.to || from.ino() == to.ino() {
             return Ok(false);
         }
         let (size, is_layered) = {
@@ -107,7 +113,9 @@ impl Client {
         let is_layered = to.inode.state().stored.attr.layered.0;
         // In another pool, the destination would not have the copies of its class.
         let is_same_pool = source.layout.pool() == layout().pool();
-        if !fits(layout()) && fits(source.layout) && !is_layered && is_same_pool {
+        let map = self.map();
+        let is_sound = !source.layout.chains_of(&map, 0..MAX_FILE_BYTES).any(|chain| map.is_lost(chain));
+        if !fits(layout()) && fits(source.layout) && !is_layered && is_same_pool && is_sound {
             self.files.sync(vec![to.inode.clone()]).await?;
             match self.has_only_zeros(to).await {
                 Ok(true) => self.files.change_layout(to, source.layout).await?,
@@ -209,8 +217,8 @@ impl Client {
         self.files.change_attributes((&file.inode, turn), Some(file), &changes).await
     }
 
-    /// One request for each chunk of the range that exists in the source or in the destination. `None` if the source
-    /// lacks a chunk with known data.
+    /// One request for each chunk of the range that exists in the source or in the destination. `None` if one of them is
+    /// lost.
     async fn plan_clone(
         &self,
         [from, to]: [&File; 2],
@@ -220,19 +228,21 @@ impl Client {
     ) -> Result<Option<Vec<Change>>, Error> {
         let chunk_bytes = u64::from(source.layout.chunk_bytes);
         let pieces: Vec<_> = source.layout.pieces(span.from, span.len, source.layout.chunk_bytes).collect();
-        let chunks_of = async |file: &File, offset: u64| -> Result<BTreeSet<u64>, Error> {
+        let chunks_of = async |file: &File, offset: u64| -> Result<Option<BTreeSet<u64>>, Error> {
             let first = offset / chunk_bytes;
             let mut chunks = FileChunks::new(&self.files, &file.inode, first..first + pieces.len() as u64);
-            Ok(chunks.next_batch(pieces.len()).await?.iter().map(|chunk| chunk.index - first).collect())
+            let chunks = chunks.next_batch(pieces.len()).await?;
+            Ok(chunks.iter().map(|chunk| (chunk.fill != Fill::Lost).then_some(chunk.index - first)).collect())
         };
-        let mut existing = chunks_of(from, span.from).await?;
+        let Some(mut existing) = chunks_of(from, span.from).await? else { return Ok(None) };
         let has_data = |piece: &Piece| {
             known.data.overlaps(span.from + piece.at..span.from + piece.at + u64::from(piece.len))
         };
         if (0..).zip(&pieces).any(|(nth, piece)| has_data(piece) && !existing.contains(&nth)) {
             return Ok(None);
         }
-        existing.extend(chunks_of(to, span.to).await?);
+        let Some(overwritten) = chunks_of(to, span.to).await? else { return Ok(None) };
+        existing.extend(overwritten);
         let changes = (0..).zip(pieces).filter(|(nth, _)| existing.contains(nth)).map(|(nth, piece)| {
             let op = WriteOp::Clone { from: source.key(piece.index), offset: piece.offset, len: piece.len };
             Change { source: Some(source.file), ..Change::new(span.to / chunk_bytes + nth, op, Bytes::new()) }

@@ -31,6 +31,7 @@ impl Client {
             } else {
                 self.files.send(&file.inode).await.map(drop)
             };
+            self.files.refresh_other_mappings(&file.inode).await;
             file.report_to_close().and(flushed)
         };
         self.run("flush", file.ino(), work).await
@@ -38,7 +39,9 @@ impl Client {
 
     /// Whether [`Client::flush`] has nothing to do.
     pub fn is_flushed(&self, file: &File) -> bool {
-        self.has_nothing_to_flush(file) && !file.has_error_for_close()
+        self.has_nothing_to_flush(file)
+            && !file.has_error_for_close()
+            && file.inode.state().open_elsewhere_at.is_none()
     }
 
     fn has_nothing_to_flush(&self, file: &File) -> bool {

@@ -110,7 +110,8 @@ impl Client {
             let start = index * u64::from(chunk_bytes);
             start + u64::from(from)..start + u64::from(to)
         };
-        if fill == Fill::Whole {
+        // A lost chunk may have changed anywhere.
+        if matches!(fill, Fill::Whole | Fill::Lost) {
             return Ok(vec![in_file(0, chunk_bytes)]);
         }
         let extents = self.rpc().covered(upper, index).await?;

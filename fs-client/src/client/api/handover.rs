@@ -4,8 +4,10 @@
 //! 2. A time limit cancels no request, because a flush without a reply would cost its lease.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedRwLockWriteGuard;
 use tokio::time::{Instant, timeout_at};
@@ -29,9 +31,8 @@ pub(crate) struct SavedClient {
     rpc: SavedRpc,
     namespace: SavedNamespace,
     files: SavedFiles,
-    /// The virtual inode numbers. A predecessor without snapshots has none.
-    #[serde(default)]
-    snapshots: Option<Span>,
+    /// The virtual inode numbers.
+    snapshots: Span,
 }
 
 /// A client without write leases, delegations and requests in flight. Dropping this lets it go on.
@@ -57,7 +58,7 @@ impl Frozen<'_> {
             rpc: files.rpc.save(),
             namespace: files.namespace.save(),
             files: files.save(in_use, attachments)?,
-            snapshots: Some(files.rpc.snapshots.save(files.rpc.map().version(), attachments)?),
+            snapshots: files.rpc.snapshots.save(attachments)?,
         })
     }
 
@@ -98,11 +99,28 @@ impl Client {
         Err(HandoverError::Unhealthy(problem))
     }
 
+    /// Returns all lock delegations, and takes none until [`Client::resume_lock_delegations`]. The mount must be serving.
+    pub(crate) async fn suspend_lock_delegations(&self, deadline: Instant) -> Result<(), HandoverError> {
+        self.files.lock_delegations.is_suspended.store(true, Ordering::SeqCst);
+        let files = self.files.clone();
+        let work = async move {
+            files.return_all_locks().await;
+            Ok(())
+        };
+        self.finish_by(deadline, "the namespace to take the locks", work).await
+    }
+
+    pub(crate) fn resume_lock_delegations(&self) {
+        self.files.lock_delegations.is_suspended.store(false, Ordering::SeqCst);
+    }
+
     /// Makes the writes so far durable. Unlike [`Client::sync_all`], it takes no error away from programs.
     pub(crate) async fn flush_until(&self, deadline: Instant) -> Result<(), HandoverError> {
         let client = self.clone();
         let flush = async move {
             client.sync_data().await?;
+            let files = client.files.table.active();
+            join_all(files.iter().map(|inode| client.files.refresh_other_mappings(inode))).await;
             client.namespace().until_all_known().await
         };
         self.finish_by(deadline, "written data to become durable", flush).await
@@ -153,7 +171,7 @@ impl Client {
         deadline: Instant,
     ) -> Result<(Client, InUse), HandoverError> {
         let files = Files::new(Rpc::restore(contact, rpc, deadline).await?);
-        snapshots.map_or(Ok(()), |numbers| files.rpc.snapshots.restore(numbers, attachments))?;
+        files.rpc.snapshots.restore(snapshots, attachments)?;
         let in_use = files.restore(saved_files, attachments)?;
         files.namespace.restore(namespace);
         Ok((Client::of(files), in_use))

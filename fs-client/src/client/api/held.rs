@@ -5,17 +5,12 @@ use wire::id::{CallSeq, Ino};
 use wire::meta::{
     Access, FsReply, FsRequest, MOVES_WAIT, MetaCall, MetaReply, MetaRequest, Moves, MovesPosition, Place,
 };
-use wire::version::{Added, HELD_INODES};
+use wire::version::Added;
 
 use super::Client;
 use crate::error::Error;
 
 impl Client {
-    /// Whether the cluster version allows the calls of this module.
-    pub(crate) fn can_hold_inodes(&self) -> bool {
-        self.map().version() >= HELD_INODES
-    }
-
     /// Keeps an inode from being freed until [`Client::release_inode`], as an open file does.
     pub(crate) fn hold_inode(&self, ino: Ino) {
         self.namespace().notices.opened(ino, Access::Read, false);
@@ -25,7 +20,12 @@ impl Client {
         self.namespace().notices.closed(ino, Access::Read);
     }
 
-    /// Polls once for the directories that any client moves or removes after a position.
+    /// Returns when the namespace knows of the holds so far.
+    pub(crate) async fn report_holds(&self) -> Result<(), Error> {
+        self.namespace().send_opens().await
+    }
+
+    /// Polls once for what any client moves or removes after a position.
     pub(crate) async fn await_moves(&self, after: Option<MovesPosition>) -> Result<Moves, Error> {
         let rpc = self.rpc();
         let request = MetaRequest::Fs(FsRequest::AwaitMoves(Added(after)));

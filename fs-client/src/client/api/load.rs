@@ -5,7 +5,7 @@ use tokio::time::Instant;
 use wire::id::Ino;
 use wire::meta::load::{ClusterLoad, LoadReport, LoadRequest, REPORT_EVERY};
 use wire::meta::{ClusterReply, ClusterRequest};
-use wire::version::{Added, LOAD};
+use wire::version::Added;
 
 use super::Client;
 use crate::error::Error;
@@ -14,16 +14,13 @@ impl Client {
     /// Makes one attempt, because the next report replaces this one. The metric `meta_calls` does not count it.
     pub(crate) async fn report_load(&self, report: LoadReport) {
         let rpc = self.rpc();
-        if rpc.map().version() < LOAD {
-            return;
-        }
         let call = rpc.cluster_call(ClusterRequest::Load(Added(LoadRequest::Report(report))));
         if let Err(error) = rpc.meta_with_payload(&call, Bytes::new(), Instant::now() + REPORT_EVERY).await {
             tracing::debug!(%error, "could not report the mount's load");
         }
     }
 
-    /// The load of the cluster, with the directories of one user or of all. It needs the cluster version [`LOAD`].
+    /// The load of the cluster, with the directories of one user or of all.
     pub(crate) async fn cluster_load(&self, paths_of: Option<u32>) -> Result<Box<ClusterLoad>, Error> {
         let rpc = self.rpc();
         let work = async {

@@ -4,16 +4,17 @@
 //!    (`tokens_are_those_of_who_asks`).
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio::time::timeout;
 use wire::id::{Ino, LockGeneration, LockOwner};
-use wire::meta::{FsReply, FsRequest, LockHeld, LockKind, LockPlace, LockRange};
+use wire::meta::{FsReply, FsRequest, LockHeld, LockKind, LockPlace, LockRange, SessionClass};
 use wire::status::FsError;
 
 use super::Client;
-use crate::client::file::{File, Lock};
+use crate::client::file::{File, Lock, Mappings};
 use crate::client::lease::guards::Guard;
 use crate::error::Error;
 
@@ -63,6 +64,7 @@ impl Client {
     }
 
     async fn list_locks(&self, ino: Ino) -> Result<LockList, Error> {
+        self.files.return_locks(ino).await;
         match self.namespace().fs(FsRequest::ListLocks { ino }).await? {
             FsReply::Locks { locks, places } => Ok(LockList { locks, places }),
             _ => Err(Error::unexpected("the namespace", "locks")),
@@ -123,6 +125,34 @@ impl Client {
     pub async fn test_lock(&self, file: &Arc<File>, lock: Lock) -> Result<Option<(LockHeld, bool)>, Error> {
         let held = self.files.test_lock(file, lock).await?;
         Ok(held.map(|held| (held, held.session == self.rpc().session.id())))
+    }
+
+    /// Connects the client to the kernel of its first mount, which may also let it take lock delegations.
+    pub(crate) fn follow_mappings(&self, mappings: &Arc<impl Mappings + 'static>, takes_delegations: bool) {
+        let mappings = Arc::downgrade(mappings);
+        // The loss of a failover client has to cost no time but that for its own locks.
+        let is_patient = self.config().class == SessionClass::Standard;
+        let is_wanted = self.files.mappings.set(mappings).is_ok() && takes_delegations && is_patient;
+        self.files.lock_delegations.is_wanted.store(is_wanted, Ordering::SeqCst);
+    }
+
+    /// Precedes a program's lock. The generation of a lock under a delegation is no token.
+    pub(crate) async fn take_lock_delegation(&self, ino: Ino) -> Result<(), Error> {
+        self.run("lock", ino, self.files.take_lock_delegation(ino)).await
+    }
+
+    /// Whether the release of a lock can leave the write-back of mappings to the return of its delegation.
+    pub(crate) fn has_lock_delegation(&self, ino: Ino) -> bool {
+        self.files.has_lock_delegation(ino)
+    }
+
+    /// Runs `catch_up` after the grant of a lock, if another machine may have held one since it last ran.
+    pub(crate) async fn after_other_holders(
+        &self,
+        ino: Ino,
+        catch_up: impl Future<Output = Result<(), Error>>,
+    ) -> Result<(), Error> {
+        self.files.after_other_holders(ino, catch_up).await
     }
 
     /// A descriptor of the file is being closed. The kernel does not say whether it is the last one.

@@ -11,11 +11,10 @@ use bytes::Bytes;
 use super::{Client, Position};
 use crate::client::file::{File, PAGE_BYTES, State};
 use crate::error::Error;
-use crate::locked;
 
 /// Whether another client may have written since the kernel began to keep pages that it can map for writing.
 fn may_be_stale(file: &File) -> bool {
-    locked(&file.inode.pages).as_ref().is_some_and(|pages| pages.may_be_stale())
+    file.inode.pages.lock().as_ref().is_some_and(|pages| pages.may_be_stale())
 }
 
 /// The part of the pages that lies within the file.
@@ -85,7 +84,7 @@ impl Client {
         for (at, pages) in (0..).step_by(step).zip(data.chunks(step)) {
             let place = offset + at as u64;
             let now = present.get(at..at + pages.len()).unwrap_or_default();
-            if is_stale && !locked(&inode.pages).as_ref().is_some_and(|hashes| hashes.had(place, now)) {
+            if is_stale && !inode.pages.lock().as_ref().is_some_and(|hashes| hashes.had(place, now)) {
                 conflicts += 1;
             } else if self.cache(file, Position::Page(place), pages, &mut room.split(pages.len()))?.is_some()
             {

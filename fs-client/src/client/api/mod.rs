@@ -46,7 +46,7 @@ pub(crate) use handover::{Frozen, SavedClient};
 pub use locks::LockList;
 pub use names::DirPage;
 pub use open::Created;
-pub(crate) use privileges::{CAPABILITIES, without_privileges};
+pub(crate) use privileges::CAPABILITIES;
 pub(crate) use read::Reader;
 pub use space::FallocateMode;
 pub use worker::Worker;
@@ -55,7 +55,7 @@ pub(crate) use write::Position;
 use super::file::Files;
 use super::lease::{Borrower, Namespace};
 use super::rpc::Rpc;
-use crate::config::{ClientConfig, ClientSettings, Sharing};
+use crate::config::{ClientConfig, Sharing};
 use crate::error::Error;
 use crate::metrics::{Counter, Snapshot};
 use crate::stuck::Stuck;
@@ -86,21 +86,12 @@ impl Client {
     /// # Errors
     /// [`Error::Deadline`] if no server replies, and [`Error::Net`] if one rejects the connection.
     pub async fn connect(config: ClientConfig, net: Net) -> Result<Client, Error> {
-        Client::connect_with(config.into(), net).await
-    }
-
-    /// As [`Client::connect`], with all settings.
-    ///
-    /// # Errors
-    /// As [`Client::connect`].
-    pub async fn connect_with(settings: ClientSettings, net: Net) -> Result<Client, Error> {
-        Client::connect_boxed(settings, net).await
+        Client::connect_boxed(config, net).await
     }
 
     /// The future is boxed so that the client's background tasks are compiled here, and not in each caller.
     #[inline(never)]
-    fn connect_boxed(settings: ClientSettings, net: Net) -> BoxFuture<'static, Result<Client, Error>> {
-        let ClientSettings { config } = settings;
+    fn connect_boxed(config: ClientConfig, net: Net) -> BoxFuture<'static, Result<Client, Error>> {
         Box::pin(async {
             let files = Files::new(Rpc::connect(config, net).await?);
             files.start();
@@ -121,7 +112,7 @@ impl Client {
         self.rpc().config.sharing
     }
 
-    /// The counters that are fields of [`Snapshot`].
+    /// The counters at this moment.
     pub fn metrics(&self) -> Snapshot {
         self.rpc().metrics.snapshot()
     }

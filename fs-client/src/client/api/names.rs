@@ -8,7 +8,7 @@ use wire::meta::{
     TRASH_NAME,
 };
 use wire::status::FsError;
-use wire::version::{CHECKED_REMOVALS, Since};
+use wire::version::Since;
 
 use super::Client;
 use crate::client::lease::{Listed, Need, OpenDir};
@@ -146,7 +146,7 @@ impl Client {
         name: Name,
         checked: Option<KernelCheck>,
     ) -> Result<(), Error> {
-        let checked = self.if_supported(checked);
+        let checked = Since(checked.map(Box::new));
         let work = async {
             self.flush_before_removal(parent, &name).await?;
             self.namespace().before_removal(parent);
@@ -175,7 +175,7 @@ impl Client {
         name: Name,
         checked: Option<KernelCheck>,
     ) -> Result<(), Error> {
-        let checked = self.if_supported(checked);
+        let checked = Since(checked.map(Box::new));
         let work = async {
             self.keep_snapshot_dir(parent, &name).await?;
             self.namespace().before_removal(parent);
@@ -291,11 +291,6 @@ impl Client {
         self.namespace().open_dir(ino)
     }
 
-    /// The field of a request for a check, which stays empty until the cluster version allows it.
-    fn if_supported(&self, checked: Option<KernelCheck>) -> Since<4, Option<Box<KernelCheck>>> {
-        Since(checked.filter(|_| self.map().version() >= CHECKED_REMOVALS).map(Box::new))
-    }
-
     async fn move_link(
         &self,
         parent: Ino,
@@ -305,7 +300,7 @@ impl Client {
         mode: RenameMode,
         checked: Option<KernelCheck>,
     ) -> Result<(), Error> {
-        let checked = self.if_supported(checked);
+        let checked = Since(checked.map(Box::new));
         self.rpc().may_change()?;
         self.keep_snapshot_dir(parent, &name).await?;
         self.keep_snapshot_dir(new_parent, &new_name).await?;
@@ -360,9 +355,7 @@ impl Client {
         }
         match namespace.link_here(ino, (parent, &name)) {
             Some(linked) => linked.map(|attr| self.merged(attr)),
-            None => {
-                self.attr_of(FsRequest::Link { ino, parent, name, checked: self.condition(checked) }).await
-            }
+            None => self.attr_of(FsRequest::Link { ino, parent, name, checked: checked.into() }).await,
         }
     }
 

@@ -5,6 +5,7 @@
 //! 2. A file that has just lost its last link can be opened until it is freed (`what_was_found_by_its_name_is_opened`).
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use wire::id::{DataVersion, Ino, SessionId};
 use wire::meta::{Access, Attr, AttrChanges, FileFlags, FileKind, FsReply, FsRequest, Name, NewInode};
@@ -15,6 +16,9 @@ use crate::client::file::{ContentToken, File, Inode, OpenOptions};
 use crate::client::lease::guards;
 use crate::client::rpc::Answer;
 use crate::error::Error;
+
+/// Another client that has written a file within this time is expected to write it again.
+const WRITES_AGAIN_WITHIN: Duration = Duration::from_secs(60);
 
 /// A file made (or found) and opened.
 #[derive(Debug)]
@@ -90,6 +94,15 @@ impl Client {
         let attr = Some(self.files.view(attr)).filter(|attr| attr.nlink > 0)?;
         let token = ContentToken { version, mtime: attr.mtime, size: attr.size };
         Some(self.files.handle((inode, opening), options, Some(token)))
+    }
+
+    /// Whether another client holds the write lease of a file that was just opened, or has lately taken it.
+    pub(crate) fn is_written_elsewhere(&self, file: &File) -> bool {
+        let Some(token) = file.token else { return true };
+        let known = self.namespace().known_file(file.ino());
+        let versions = known.map_or_else(|| file.inode.state().stored.versions, |(_, versions)| versions);
+        versions.writer.is_some_and(|writer| writer != self.session())
+            && self.now().since(token.mtime) < WRITES_AGAIN_WITHIN
     }
 
     /// The attributes and the data version of a file that no other client writes, if its links are known too.

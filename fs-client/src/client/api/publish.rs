@@ -8,7 +8,7 @@
 
 use wire::id::Ino;
 use wire::meta::{Attr, FileKind, FsRequest, LeaseRequest, Name};
-use wire::version::{Added, ORDERED_DATA};
+use wire::version::Added;
 
 use super::Client;
 use crate::config::Sharing;
@@ -43,10 +43,6 @@ impl Client {
         if let Some(files) = self.namespace().own_files_below(dir) {
             return self.sync_own(&files).await;
         }
-        if self.map().version() < ORDERED_DATA {
-            // The namespace cannot say which files are below the directory.
-            return self.sync_data().await;
-        }
         self.sync_without_recall().await?;
         self.recall_tree(dir).await
     }
@@ -71,7 +67,7 @@ impl Client {
     }
 
     fn may_wait_for_others(&self) -> bool {
-        self.sharing() == Sharing::Shared && self.map().version() >= ORDERED_DATA
+        self.sharing() == Sharing::Shared
     }
 
     async fn recall_tree(&self, top: Ino) -> Result<(), Error> {

@@ -14,7 +14,6 @@ use tokio::sync::SemaphorePermit;
 use wire::id::Ino;
 use wire::meta::{Access, FileState, FsReply, FsRequest, Limits, Quota, QuotaOf};
 use wire::status::FsError;
-use wire::version::RESERVATIONS;
 
 use super::{Client, Position};
 use crate::client::file::{File, Inode, State};
@@ -102,7 +101,7 @@ impl Client {
         inode: &Arc<Inode>,
         bytes: u64,
     ) -> Result<Option<SemaphorePermit<'_>>, Error> {
-        if self.map().version() >= RESERVATIONS && !*self.quota_state(inode).await?.has_quota {
+        if !*self.quota_state(inode).await?.has_quota {
             return Ok(None);
         }
         // The semaphore is never closed, and a step fits into it.

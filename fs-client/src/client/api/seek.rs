@@ -99,28 +99,8 @@ impl Client {
         }
     }
 
-    /// Seeks up to the size in `attr`. If a chain is lost, everything but the known holes counts as data.
-    async fn seek_chunks(&self, file: &File, attr: &Attr, offset: u64, sought: Sought) -> Result<u64, Error> {
-        match self.seek_on_bricks(file, attr, offset, sought).await {
-            Err(Error::Lost { .. }) => {}
-            found => return found,
-        }
-        let holes = file.inode.state().known_holes();
-        let rest = offset..attr.size;
-        match sought {
-            Sought::Data => holes.gaps_in(rest).first().map(|data| data.start).ok_or(Error::NoData),
-            Sought::Hole => Ok(holes.parts_of(rest).next().map_or(attr.size, |hole| hole.start)),
-        }
-    }
-
     /// Seeks in the chunks that the bricks have, up to the size in `attr`.
-    async fn seek_on_bricks(
-        &self,
-        file: &File,
-        attr: &Attr,
-        offset: u64,
-        sought: Sought,
-    ) -> Result<u64, Error> {
+    async fn seek_chunks(&self, file: &File, attr: &Attr, offset: u64, sought: Sought) -> Result<u64, Error> {
         let size = attr.size;
         let chunk_bytes = u64::from(attr.layout.chunk_bytes.max(1));
         let found = |at: u64| match sought {
@@ -143,7 +123,7 @@ impl Client {
                 (Sought::Hole, _) if chunk.index > next => Some(next * chunk_bytes),
                 (Sought::Hole, Fill::Empty) | (Sought::Data, Fill::Whole) => Some(start),
                 (Sought::Hole, Fill::Whole) | (Sought::Data, Fill::Empty) => None,
-                (_, Fill::Part) => {
+                (_, Fill::Part | Fill::Lost) => {
                     let extents = self.files.extents(&file.inode, chunk.index).await?;
                     find(sought, start, start, chunk_bytes, &extents)
                 }

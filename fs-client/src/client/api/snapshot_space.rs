@@ -89,7 +89,7 @@ impl Client {
         indexes: Range<u64>,
         query: LayerQuery,
     ) -> Result<Ranges, Error> {
-        let mut listing = ChunkListing::begin(self.rpc(), stack.clone(), indexes).await?;
+        let mut listing = ChunkListing::begin(self.rpc(), stack.clone(), indexes).await?.without_lost();
         let mut blocks = Ranges::default();
         loop {
             let chunks = listing.next_batch(CHUNKS_AT_ONCE).await?;

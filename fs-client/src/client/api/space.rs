@@ -6,7 +6,6 @@ use std::sync::Arc;
 use wire::chunk::MAX_FILE_BYTES;
 use wire::meta::{FsRequest, ReservationChange, Timestamp};
 use wire::status::FsError;
-use wire::version::RESERVATIONS;
 
 use super::{Client, Position};
 use crate::client::file::{File, FileChunks, State, Turn};
@@ -89,9 +88,6 @@ impl Client {
 
     /// Reserves or releases a range in the file's quotas, unless it is in that state already.
     async fn change_reservation(&self, file: &File, change: ReservationChange) -> Result<(), Error> {
-        if self.map().version() < RESERVATIONS {
-            return Ok(());
-        }
         let (turn, inode) = (self.begin_change(file).await?, &file.inode);
         let wanted = if change.reserves { change.end - change.start } else { 0 };
         while inode.state().stored.reserved.bytes_in(change.start..change.end) != wanted {
@@ -108,13 +104,11 @@ impl Client {
     /// Fails unless `bytes` bytes are free. If all bricks are down, it waits for them as a write does
     /// (`fallocate_waits_for_bricks_that_are_away`).
     async fn need_room(&self, file: &File, bytes: u64) -> Result<(), Error> {
-        let (ino, mut retry) = (file.ino(), self.rpc().retry());
+        let mut retry = self.rpc().retry();
         loop {
             let map = self.map();
             // A reservation decides about the quotas itself, and reports them as such.
-            let request = if map.version() < RESERVATIONS {
-                FsRequest::StatFsAt { ino }
-            } else if map.has_pools() {
+            let request = if map.has_pools() {
                 self.files.until_placed(&file.inode).await?;
                 let pool = file.inode.state().stored.attr.layout.pool();
                 FsRequest::PoolSpace(wire::version::Added(pool))

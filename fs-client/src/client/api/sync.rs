@@ -8,6 +8,7 @@ use wire::meta::WriteMode;
 use super::Client;
 use crate::client::file::{File, Inode};
 use crate::client::lease::SeenLosses;
+use crate::config::Sharing;
 use crate::error::Error;
 use crate::metrics::add;
 
@@ -26,6 +27,7 @@ impl Client {
             file.report_to_sync()?;
             file.not_lost()?;
             synced?;
+            self.files.refresh_other_mappings(&file.inode).await;
             // The file's link is as durable as its data.
             self.namespace().sync_names(reported, Some((file.ino(), &file.seen_losses))).await
         };
@@ -100,6 +102,14 @@ impl Client {
     /// For a directory that is opened now: see [`Client::sync_dir`].
     pub(crate) fn seen_losses(&self) -> SeenLosses {
         self.namespace().delegations.losses.seen()
+    }
+
+    /// Follows the exclusive creation of an entry, which began after `seen`. No other client can get that name afterwards.
+    pub(crate) async fn secure_entries(&self, dir: Ino, seen: &SeenLosses) -> Result<(), Error> {
+        if self.sharing() == Sharing::Sole {
+            return Ok(());
+        }
+        self.run("create", dir, self.namespace().secure_entries(dir, seen)).await
     }
 
     /// `fsync` of an open directory. It returns when all metadata operations of this client are durable, and the data of

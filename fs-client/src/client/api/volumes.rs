@@ -8,10 +8,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use wire::id::{Ino, SnapshotId};
-use wire::meta::volume::{SNAPSHOTS_NAME, SnapshotQuery, SnapshotRef, VolumeReply, VolumeRequest};
+use wire::meta::volume::{
+    SNAPSHOTS_NAME, SnapshotQuery, SnapshotRef, VolumeInfo, VolumeReply, VolumeRequest,
+};
 use wire::meta::{Attr, FsReply, FsRequest, Name};
 use wire::status::FsError;
-use wire::version::{Added, SNAPSHOTS};
+use wire::version::Added;
 
 use super::Client;
 use crate::client::file::{File, OpenOptions};
@@ -43,9 +45,6 @@ impl Client {
     }
 
     async fn send_volume_request(&self, request: VolumeRequest) -> Result<VolumeReply, Error> {
-        if self.map().version() < SNAPSHOTS {
-            return Err(FsError::NotSupported.into());
-        }
         if request.inode().is_some_and(is_virtual) {
             return Err(FsError::Invalid.into());
         }
@@ -80,11 +79,8 @@ impl Client {
         self.rpc().snapshots.origin(ino)
     }
 
-    /// The root of the volume that contains a live inode.
-    pub(crate) async fn find_volume(&self, ino: Ino) -> Result<Option<Ino>, Error> {
-        if self.map().version() < SNAPSHOTS {
-            return Ok(None);
-        }
+    /// The volume that contains a live inode.
+    pub(crate) async fn find_volume(&self, ino: Ino) -> Result<Option<VolumeInfo>, Error> {
         // The directory may have been created or renamed under a delegation.
         self.namespace().until_all_known().await?;
         self.rpc().find_volume(ino, self.rpc().deadline()).await
@@ -103,13 +99,25 @@ impl Client {
     /// The attributes of the snapshot directory of any directory in a volume. [`Client::lookup`] finds only that of a
     /// volume's root, because any other needs a check of the user.
     pub(crate) async fn look_up_snapshot_dir(&self, dir: SnapshotDir) -> Result<Attr, Error> {
-        let volume = self.find_volume(dir.live).await?.ok_or(FsError::NotFound)?;
+        let shows_it = |volume: &VolumeInfo| dir.has_long_name || !*volume.is_name_free;
+        let volume = self.find_volume(dir.live).await?.filter(shows_it).ok_or(FsError::NotFound)?.root;
         let live = match self.known_inode(dir.live) {
             Some(known) => known,
             None => self.getattr(dir.live).await?,
         };
         self.rpc().note_live_dir(&live, volume);
         Ok(self.rpc().snapshot_dir_attr(dir))
+    }
+
+    /// Looks an entry up as a mount does. A stored `.snapshots` hides the snapshot directory.
+    pub(crate) async fn look_up_with_snapshots(&self, parent: Ino, name: Name) -> Result<Attr, Error> {
+        let is_snapshots = name.as_bytes() == SNAPSHOTS_NAME && !is_virtual(parent);
+        match self.lookup(parent, name).await {
+            Err(Error::Fs(FsError::NotFound)) if is_snapshots => {
+                Box::pin(self.look_up_snapshot_dir(SnapshotDir::new(parent))).await
+            }
+            found => found,
+        }
     }
 
     /// The attributes of the snapshot directory in a volume's root, if an entry is that.
@@ -130,9 +138,13 @@ impl Client {
 
     /// Refuses to remove, move or replace the snapshot directory. The namespace would not find it.
     pub(super) async fn keep_snapshot_dir(&self, parent: Ino, name: &Name) -> Result<(), Error> {
-        match self.snapshot_dir_at(parent, name).await? {
-            Some(_) => Err(FsError::ReadOnly.into()),
-            None => Ok(()),
+        if name.as_bytes() != SNAPSHOTS_NAME {
+            return Ok(());
+        }
+        match Box::pin(self.look_up_with_snapshots(parent, name.clone())).await {
+            Ok(attr) if is_virtual(attr.ino) => Err(FsError::ReadOnly.into()),
+            Ok(_) | Err(Error::Fs(FsError::NotFound)) => Ok(()),
+            Err(error) => Err(error),
         }
     }
 

@@ -61,8 +61,7 @@ impl Client {
         mode: XattrMode,
         checked: Option<Ownership>,
     ) -> Result<(), Error> {
-        let request =
-            FsRequest::SetXattr { ino, name: name.clone(), value, mode, checked: self.condition(checked) };
+        let request = FsRequest::SetXattr { ino, name: name.clone(), value, mode, checked: checked.into() };
         self.run("setxattr", ino, self.change_xattr(ino, &name, request)).await
     }
 
@@ -81,7 +80,7 @@ impl Client {
         name: Bytes,
         checked: Option<Ownership>,
     ) -> Result<(), Error> {
-        let request = FsRequest::RemoveXattr { ino, name: name.clone(), checked: self.condition(checked) };
+        let request = FsRequest::RemoveXattr { ino, name: name.clone(), checked: checked.into() };
         self.run("removexattr", ino, self.change_xattr(ino, &name, request)).await
     }
 

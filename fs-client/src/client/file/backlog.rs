@@ -5,9 +5,10 @@
 //!    (`close_waits_when_a_brick_is_nearly_full`).
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -16,7 +17,6 @@ use wire::id::{DataVersion, Ino};
 use super::Files;
 use super::inode::Inode;
 use crate::config::Sharing;
-use crate::locked;
 
 /// How long a batch gathers files.
 const GATHER: Duration = Duration::from_millis(20);
@@ -54,7 +54,7 @@ pub(super) struct Backlog {
 impl Backlog {
     /// Returns false if the backlog is too long.
     fn add(&self, inode: &Arc<Inode>) -> bool {
-        let mut batches = locked(&self.batches);
+        let mut batches = self.batches.lock();
         if batches.all().any(|batch| batch.since.elapsed() > MAX_LAG) {
             return false;
         }
@@ -103,7 +103,7 @@ impl Files {
                 return;
             }
             let inodes: Vec<_> = {
-                let mut batches = locked(&backlog.batches);
+                let mut batches = backlog.batches.lock();
                 batches.running = batches.gathering.take();
                 batches.running.iter().flat_map(|batch| batch.inodes.values().cloned()).collect()
             };
@@ -112,7 +112,7 @@ impl Files {
                 sends.spawn(self.clone().send_closed(inode));
             }
             while sends.join_next().await.is_some() {}
-            locked(&backlog.batches).running = None;
+            backlog.batches.lock().running = None;
         }
     }
 

@@ -76,7 +76,8 @@ impl Files {
         let Some((attr, versions)) = self.namespace.known_file(inode.ino) else { return false };
         let mut state = inode.state();
         let is_same = |stored: &FileState| {
-            (stored.versions, stored.attr.ctime, stored.others_write) == (versions, attr.ctime, false)
+            (stored.versions, stored.attr.change_id(), stored.others_write)
+                == (versions, attr.change_id(), false)
         };
         if !is_same(&state.stored) && !attr.kept && !attr.layered.0 {
             let file = FileState {
@@ -149,7 +150,7 @@ impl Files {
             return Err(Error::unexpected("the namespace", "a file with a valid layout"));
         }
         // A server without a majority may know less than this client.
-        let asked = Some(asked).filter(|_| !self.rpc.is_leaderless());
+        let asked = (!self.rpc.is_leaderless()).then_some(asked);
         self.update(inode, |state| {
             state.learn((*file).clone(), asked);
             state.confirm_layers(&file, asked_at);

@@ -61,7 +61,7 @@ impl Elastic {
     /// Returns permits that were forgotten.
     pub(super) fn release(&self, count: usize) {
         let pay = |excess: usize| (excess > 0).then(|| excess.saturating_sub(count));
-        let owed = self.excess.fetch_update(Ordering::Relaxed, Ordering::Relaxed, pay).unwrap_or(0);
+        let owed = self.excess.try_update(Ordering::Relaxed, Ordering::Relaxed, pay).unwrap_or(0);
         self.permits.add_permits(count.saturating_sub(owed));
     }
 

@@ -44,6 +44,12 @@ impl Listener for Files {
             self.namespace.want_delegations(dirs);
         }
         files.jobs.iter().for_each(|job| self.start_job(session, job));
+        for LockRecall { ino, handle } in files.locks.iter().copied() {
+            self.rpc.runtime.spawn(self.clone().return_recalled_locks(ino, handle));
+        }
+        for (number, ino) in files.pages.iter().copied() {
+            self.rpc.runtime.spawn(self.clone().drop_pages(number, ino));
+        }
         self.answer(files);
     }
 

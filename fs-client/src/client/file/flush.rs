@@ -149,9 +149,6 @@ impl Files {
         else {
             return Ok(false);
         };
-        let records_data = self.rpc.map().version() >= wire::version::LOSS_DETECTION;
-        let data = if records_data { committed.clone().into() } else { Default::default() };
-        let holes = if records_data { holes.into() } else { Default::default() };
         let is_inline = matches!(storage, Some(Storage::Inline(_)));
         let (written, late) = (flushing.written, changes_after(&flushing, then, self.rpc.clock.now()));
         let flush = Flush {
@@ -159,8 +156,8 @@ impl Files {
             grant: grant.version,
             storage,
             written,
-            data,
-            holes,
+            data: committed.clone().into(),
+            holes: holes.into(),
             then: late,
             release: false,
         };

@@ -2,8 +2,9 @@
 //!
 //! The rules are in [`crate::client::lease::guards`].
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use wire::id::Ino;
 use wire::status::FsError;
 
@@ -11,7 +12,6 @@ use super::Files;
 use super::inode::Inode;
 use crate::client::lease::guards::{Ending, Guard, HeldLock};
 use crate::error::Error;
-use crate::locked;
 
 /// The guards whose locks the namespace may still count as held.
 #[derive(Debug, Default)]
@@ -26,7 +26,7 @@ impl Files {
         let session = self.rpc.session.id();
         // A lock is forgotten before its guards end. With the list locked, either this finds no lock, or the code
         // that ends the lock finds this guard.
-        let mut guards = locked(&self.guards.0);
+        let mut guards = self.guards.0.lock();
         let lock =
             processes.iter().find_map(|pid| self.locks.guardable(ino, *pid)).ok_or(FsError::NoLocks)?;
         if let Some(guard) = guards.iter().find(|guard| guard.lock == lock) {
@@ -46,7 +46,7 @@ impl Files {
     ) {
         self.locks.stop_guarding(ino, &which);
         let is_meant = |guard: &&Arc<Guard>| guard.ino() == ino && which(&guard.lock);
-        let guards: Vec<_> = locked(&self.guards.0).iter().filter(is_meant).cloned().collect();
+        let guards: Vec<_> = self.guards.0.lock().iter().filter(is_meant).cloned().collect();
         for guard in guards {
             guard.end(ending).await;
             for inode in self.written_under(&guard) {
@@ -55,13 +55,13 @@ impl Files {
                     self.discard_guarded(&inode);
                 }
             }
-            locked(&self.guards.0).retain(|other| !Arc::ptr_eq(other, &guard));
+            self.guards.0.lock().retain(|other| !Arc::ptr_eq(other, &guard));
         }
     }
 
     /// Fences all guards because their session has ended (rule 3).
     pub(super) fn lose_guards(self: &Arc<Self>) {
-        for guard in std::mem::take(&mut *locked(&self.guards.0)) {
+        for guard in std::mem::take(&mut *self.guards.0.lock()) {
             guard.fence();
             self.written_under(&guard).iter().for_each(|inode| self.discard_guarded(inode));
         }

@@ -5,8 +5,9 @@
 //!    split, and a forked child may close the handle, so neither report counts for the other or for `fsync`.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
 use wire::id::{DataVersion, Ino, LockHandle};
 use wire::meta::{Access, Timestamp};
 

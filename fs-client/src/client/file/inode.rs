@@ -1,12 +1,13 @@
 //! The state of an inode that is open or has a write lease.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, RwLock};
 use tokio::time::Instant;
 use wire::fair::Requester;
-use wire::id::Ino;
+use wire::id::{DataVersion, Ino};
 use wire::meta::{Attr, FileState, Timestamp, WriteMode};
 
 use super::pages::PageHashes;
@@ -16,7 +17,6 @@ use crate::client::lease::guards::Guard;
 use crate::client::rpc::RequestTime;
 use crate::client::writeback::Writeback;
 use crate::error::Error;
-use crate::locked;
 
 /// One inode in use.
 #[derive(Debug)]
@@ -99,6 +99,8 @@ pub(crate) struct State {
     pub(crate) created_in: Option<Ino>,
     /// The file has no capabilities while it has this many extended attributes.
     pub(crate) harmless_xattrs: Option<u32>,
+    /// The last grant at which another client had the file open, until that client has dropped its pages.
+    pub(crate) open_elsewhere_at: Option<DataVersion>,
     /// The guards under which the cached writes were made.
     pub(super) guards: Vec<Arc<Guard>>,
     pub(super) failures: Failures,
@@ -123,6 +125,7 @@ impl Inode {
             own_mtime: None,
             created_in: None,
             harmless_xattrs: None,
+            open_elsewhere_at: None,
             guards: Vec::new(),
             failures: Failures::default(),
             upkeep: Upkeep::default(),
@@ -138,7 +141,7 @@ impl Inode {
 
     /// The state. A change of the write-back cache or the lease goes through [`Files::update`](super::Files::update).
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
-        locked(&self.state)
+        self.state.lock()
     }
 }
 
@@ -166,12 +169,12 @@ impl State {
     /// The same for a reply that may be older than this client's last flush.
     pub(crate) fn view_of(&self, reply: &Attr) -> Attr {
         let (stored, lease) = (&self.stored.attr, &self.writeback.lease);
-        let mut attr = if stored.ctime > reply.ctime { stored.clone() } else { reply.clone() };
-        // The reply's own size tells whether it includes the flush in flight, and so whether the ctime has yet to rise.
+        let is_overtaken = stored.change_id() > reply.change_id();
+        let mut attr = if is_overtaken { stored.clone() } else { reply.clone() };
         self.writeback.apply_to(&mut attr);
         if lease.is(WriteMode::Exclusive) {
             attr.size = self.size();
-        } else if self.stored.others_write && stored.ctime > reply.ctime {
+        } else if self.stored.others_write && is_overtaken {
             // Only the reply has the unflushed writes of the others.
             attr.size = attr.size.max(reply.size);
         }
@@ -180,7 +183,7 @@ impl State {
 
     /// Notes attributes from a reply.
     pub(crate) fn saw(&mut self, attr: &Attr) {
-        if attr.ctime >= self.latest.ctime {
+        if attr.change_id() >= self.latest.change_id() {
             self.latest = attr.clone();
         }
     }
@@ -195,7 +198,7 @@ impl State {
         if file.attr.layered.0 && file.layers.is_empty() && !self.writeback.lease.is_none() {
             return self.saw(&file.attr);
         }
-        let age = |file: &FileState| (file.attr.ctime, file.versions.data);
+        let age = |file: &FileState| (file.attr.change_id(), file.versions.data);
         if asked == Some(self.version) || age(&file) >= age(&self.stored) {
             let is_foreign = file.versions.data != self.stored.versions.data;
             self.replace(file, is_foreign);

@@ -28,7 +28,7 @@ fn whole_blocks(bytes: &Range<u64>) -> Range<u64> {
 
 impl State {
     /// The known holes that no unflushed write can have filled.
-    pub(crate) fn known_holes(&self) -> Ranges {
+    pub(super) fn known_holes(&self) -> Ranges {
         if self.stored.others_write {
             return Ranges::default();
         }

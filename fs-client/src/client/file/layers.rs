@@ -36,6 +36,11 @@ impl State {
             .with_holes(self.stored.holes.0.clone())
     }
 
+    /// [`State::stack`] for a reader, which can rely on the known holes.
+    pub(crate) fn stack_with_holes(&self, inode: &Inode) -> Stack {
+        self.stack(inode).with_known_holes(self.known_holes())
+    }
+
     fn validity(&self) -> Validity {
         match self.layers_confirmed {
             // The namespace converts no file that is leased.
@@ -78,7 +83,8 @@ impl Files {
             if is_old {
                 Box::pin(self.renew_layers(inode)).await?;
             }
-            let (stack, begun) = (inode.state().stack(inode), Instant::now());
+            let stack = inode.state().stack_with_holes(inode);
+            let begun = Instant::now();
             match work(stack).await {
                 Err(Error::LayersChanged) if !is_old => {
                     is_old = true;
@@ -124,11 +130,9 @@ impl Files {
         self.with_layers(inode, |stack| async move {
             match self.rpc.extents(&stack.clone().probing(bytes.clone()), index).await {
                 // Bytes that this client cannot read count as data.
-                Err(
-                    Error::Lost { .. }
-                    | Error::Corrupt { .. }
-                    | Error::Refused { status: Status::Denied, .. },
-                ) => self.rpc.extents(&stack, index).await,
+                Err(Error::Corrupt { .. } | Error::Refused { status: Status::Denied, .. }) => {
+                    self.rpc.extents(&stack, index).await
+                }
                 extents => extents,
             }
         })
@@ -154,7 +158,7 @@ impl Files {
         while let Some(Existing { index, fill }) = chunks.next().await? {
             let extents = match fill {
                 Fill::Empty => Vec::new(),
-                Fill::Part => self.used_extents(inode, index, &removed).await?,
+                Fill::Part | Fill::Lost => self.used_extents(inode, index, &removed).await?,
                 Fill::Whole => vec![Extent { offset: 0, len: attr.layout.chunk_bytes }],
             };
             let in_file =

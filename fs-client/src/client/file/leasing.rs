@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep_until};
 use wire::id::{DataVersion, Ino, SessionId};
 use wire::meta::{Attr, FileState, FsReply, FsRequest, LeaseRecalls, LeaseRequest, RecalledFor, WriteMode};
 use wire::status::{FsError, Status};
-use wire::version::{Added, DISK_HEALTH};
+use wire::version::Added;
 
 use super::Files;
 use super::handle::File;
@@ -26,7 +26,6 @@ use crate::client::lease::{Grant, Need, Next, RecallStep, guards};
 use crate::client::rpc::{Answer, Service};
 use crate::config::Sharing;
 use crate::error::Error;
-use crate::locked;
 use crate::stuck::waiting_for;
 
 /// An operation's hold on an inode's `order`. The lease is not released before it is dropped.
@@ -108,7 +107,7 @@ impl Files {
         let request = FsRequest::Lease(LeaseRequest::Acquire { ino: inode.ino, mode, resume });
         let refusal = match self.namespace.call(request, None, self.rpc.deadline()).await {
             Ok(Answer { reply: FsReply::File(file), session, .. }) if file.attr.layout.is_valid() => {
-                if let Some(pages) = &mut *locked(&inode.pages) {
+                if let Some(pages) = &mut *inode.pages.lock() {
                     pages.granted(file.versions.data, file.mode);
                 }
                 self.rpc.reach_map(file.map).await?;
@@ -198,11 +197,11 @@ impl Files {
     }
 
     /// Answers the leader's questions in the background.
-    pub(super) fn answer(self: Arc<Self>, LeaseRecalls { leases, glimpses, .. }: LeaseRecalls) {
-        let mut is_any_repeated = false;
+    pub(super) fn answer(self: Arc<Self>, LeaseRecalls { leases, glimpses, drains, .. }: LeaseRecalls) {
+        let mut is_late = !drains.is_empty() && !self.drain(&drains);
         for (ino, grant, by) in leases {
-            if !locked(&self.recalls).insert((ino, grant)) {
-                is_any_repeated = true;
+            if !self.recalls.lock().insert((ino, grant)) {
+                is_late = true;
                 continue;
             }
             let files = self.clone();
@@ -214,13 +213,10 @@ impl Files {
                         tracing::warn!(inode = %ino, %error, "could not release a write lease; the namespace will ask again");
                     }
                 }
-                locked(&files.recalls).remove(&(ino, grant));
+                files.recalls.lock().remove(&(ino, grant));
             });
         }
-        if is_any_repeated
-            && self.rpc.map().version() >= DISK_HEALTH
-            && self.rpc.overloads.is_recent(Service::AnyBrick, self.rpc.config.deadline)
-        {
+        if is_late && self.rpc.overloads.is_recent(Service::AnyBrick, self.rpc.config.deadline) {
             self.answer_later(FsRequest::ReportOverload(Added(())));
         }
         if glimpses.is_empty() {
@@ -232,7 +228,7 @@ impl Files {
     }
 
     /// Sends the answer to a question that the leader repeats.
-    fn answer_later(&self, answer: FsRequest) {
+    pub(super) fn answer_later(&self, answer: FsRequest) {
         let namespace = self.namespace.clone();
         self.rpc.runtime.spawn(async move {
             let deadline = Instant::now() + namespace.rpc.config.attempt_timeout;
@@ -344,6 +340,7 @@ impl State {
         let grant = Grant { session, version: file.versions.data, mode: file.mode };
         self.writeback.lease.granted(grant, Instant::now());
         self.is_inline_declined = false;
+        self.open_elsewhere_at = file.is_open_elsewhere.then_some(grant.version);
         // Another client, or the end of the session, may have removed that data.
         self.writeback.drop_committed_data(std::iter::once(0..u64::MAX));
         self.writeback.holes.forget_punched();

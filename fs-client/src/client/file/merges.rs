@@ -7,6 +7,9 @@
 //! 2. It sends requests only in the session that has the job. The leader fences that session before it assigns the job
 //!    again.
 //! 3. It drops its jobs at a rollback of the namespace, which may not know them (`rollback_ends_a_merge`).
+//! 4. It leaves out lost chains, where both layers are lost alike (`merge_passes_a_lost_chain`).
+//! 5. A job that fails gives up its slot, and is reported as stalled. It goes on at the next map, or after a pause that
+//!    doubles (`failing_merge_steps_aside`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,14 +17,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{OwnedRwLockWriteGuard, RwLock, Semaphore};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use wire::brick::{Merge, WriteOp};
 use wire::chunk::ChunkKey;
 use wire::id::{Ino, MapEpoch, SessionId};
 use wire::job::{JobOutcome, JobReport, MergeTask, PruneTask};
 use wire::layout::FileLayout;
 use wire::meta::{FsRequest, LeaseRequest};
-use wire::version::Added;
+use wire::ranges::Ranges;
+use wire::version::{Added, JOB_EXTENTS};
 
 use super::Files;
 use super::jobs::Assignment;
@@ -34,8 +38,10 @@ const MAX_JOBS: usize = 8;
 const BATCH: usize = 32;
 /// What a changed chunk counts against the administrator's limit. The bricks copy no data, but update their index.
 const BYTES_PER_CHUNK: u64 = 64 << 10;
-/// The pause after a failure.
+/// The pause after the first failure.
 const RETRY_AFTER: Duration = Duration::from_secs(2);
+/// The longest pause after a failure.
+const LONGEST_PAUSE: Duration = Duration::from_secs(120);
 
 /// The state of the worker.
 #[derive(Debug)]
@@ -84,6 +90,14 @@ impl InPlace {
         }
     }
 
+    /// The bytes in which the job has nothing to do.
+    fn idle_bytes(&self) -> Ranges {
+        match self {
+            InPlace::Merge(job) => job.end.map(|end| Ranges::from(end..u64::MAX)).unwrap_or_default(),
+            InPlace::Prune(job) => job.hidden.complement(0..u64::MAX),
+        }
+    }
+
     fn changes(&self, chunk: &Existing) -> Vec<Change> {
         match self {
             InPlace::Merge(job) => vec![merge_of(job, chunk)],
@@ -119,35 +133,57 @@ impl Files {
 impl Worker {
     /// Returns when the job is reported, or is no longer this worker's.
     async fn run(mut self) {
+        let mut pause = RETRY_AFTER;
+        let mut maps = self.files.rpc.session.map_changes();
+        while let Err(error) = self.run_in_slot(pause > RETRY_AFTER).await
+            && self.is_assigned()
+        {
+            let Layers { listed, changed, .. } = self.job.layers();
+            tracing::warn!(%listed, %changed, %error, "could not merge or prune a layer; trying again");
+            self.tell(JobOutcome::Stalled(Added(error.to_string()))).await;
+            // Either outcome is a reason to try again.
+            let _ = timeout(pause, maps.changed()).await;
+            pause = (pause * 2).min(LONGEST_PAUSE);
+        }
+    }
+
+    /// Works until the job is reported, or fails.
+    async fn run_in_slot(&mut self, mut is_stalled: bool) -> Result<(), Error> {
         let files = self.files.clone();
         let _slot = files.merges.slots.acquire().await;
         while self.is_assigned() {
             // A handover waits for the steps, so a pause comes between two of them.
             files.jobs.limit.passed(std::mem::take(&mut self.uncounted_bytes)).await;
-            let step = files.merges.steps.read().await;
-            match self.merge_batch().await {
-                Ok(true) => {}
+            let _step = files.merges.steps.read().await;
+            if !self.merge_batch().await? {
                 // A successor must not start a job that may be reported already.
-                Ok(false) => return self.report().await,
-                Err(error) => {
-                    drop(step);
-                    self.pause_after(&error).await;
-                }
+                self.report().await;
+                break;
+            }
+            if std::mem::take(&mut is_stalled) {
+                self.tell(JobOutcome::Running { copied_bytes: 0 }).await;
             }
         }
+        Ok(())
+    }
+
+    /// Sends a report that is not final. The next one makes up for its loss.
+    async fn tell(&self, outcome: JobOutcome) {
+        if self.files.rpc.map().version() >= JOB_EXTENTS
+            && let Err(error) = self.send(outcome).await
+        {
+            tracing::debug!(job = self.id, %error, "could not report a job");
+        }
+    }
+
+    async fn send(&self, outcome: JobOutcome) -> Result<(), Error> {
+        let request = FsRequest::Lease(LeaseRequest::ReportJob(Added(JobReport { id: self.id, outcome })));
+        self.files.namespace.fs_in(self.session, request).await.map(drop)
     }
 
     /// Rules 2 and 3.
     fn is_assigned(&self) -> bool {
         self.files.rpc.session.id() == self.session && !self.files.is_rolled_back_since(self.map)
-    }
-
-    async fn pause_after(&self, error: &Error) {
-        let Layers { listed, changed, .. } = self.job.layers();
-        if self.is_assigned() {
-            tracing::warn!(%listed, %changed, %error, "could not merge or prune a layer; trying again");
-            sleep(RETRY_AFTER).await;
-        }
     }
 
     /// Changes the next chunks durably. Returns false if none was left.
@@ -157,7 +193,10 @@ impl Worker {
         rpc.reach_map(self.map).await?;
         let mut listing = match self.listing.take() {
             Some(listing) => listing,
-            None => ChunkListing::begin(rpc, Stack::plain(listed, layout), self.next..u64::MAX).await?,
+            None => {
+                let stack = Stack::plain(listed, layout).with_known_holes(self.job.idle_bytes());
+                ChunkListing::begin(rpc, stack, self.next..u64::MAX).await?.without_lost()
+            }
         };
         let chunks = listing.next_batch(BATCH).await?;
         let Some(last) = chunks.last() else { return Ok(false) };
@@ -176,12 +215,12 @@ impl Worker {
     /// Rule 1.
     async fn report(&self) {
         self.files.rpc.abandoned.until_cancelled(self.job.layers().changed).await;
-        let report = JobReport { id: self.id, outcome: JobOutcome::Done { allocated_bytes: 0 } };
-        let request = FsRequest::Lease(LeaseRequest::ReportJob(Added(report)));
         while self.is_assigned()
-            && let Err(error) = self.files.namespace.fs_in(self.session, request.clone()).await
+            && let Err(error) = self.send(JobOutcome::Done { allocated_bytes: 0 }).await
+            && self.is_assigned()
         {
-            self.pause_after(&error).await;
+            tracing::warn!(job = self.id, %error, "could not report a merge; trying again");
+            sleep(RETRY_AFTER).await;
         }
     }
 }

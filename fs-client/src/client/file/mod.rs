@@ -15,7 +15,9 @@
 //! | `events`, `ticker` | react to the namespace and to time |
 //! | `locks`, `guards` | locks, and the operations that depend on them |
 //! | `backlog` | closed files whose data is not sent yet |
+//! | `drain` | small buffers before a snapshot |
 //! | `pages` | the hashes of the pages that the kernel may have mapped |
+//! | `mappings` | has other machines drop their pages of a written file |
 //! | `saved` | what a successor process gets of the open files |
 //!
 //! Locks are taken in this order: an inode's `order`, its `gate`, the delegations, the table, an inode's state.
@@ -24,6 +26,7 @@ mod backlog;
 mod commit;
 mod creations;
 mod current;
+mod drain;
 mod elastic;
 mod events;
 mod flush;
@@ -36,6 +39,7 @@ mod known;
 mod layers;
 mod leasing;
 mod locks;
+mod mappings;
 mod merges;
 mod pages;
 mod saved;
@@ -48,8 +52,9 @@ mod window;
 
 use std::collections::HashSet;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use wire::fair::Semaphore;
 use wire::id::{DataVersion, Ino};
@@ -61,6 +66,7 @@ pub(crate) use inode::{Inode, State};
 pub(crate) use layers::FileChunks;
 pub(crate) use leasing::Turn;
 pub use locks::Lock;
+pub(crate) use mappings::Mappings;
 pub(crate) use pages::PAGE_BYTES;
 pub(crate) use saved::{InUse, SavedFiles};
 pub(crate) use window::Room;
@@ -82,9 +88,12 @@ pub(crate) struct Files {
     pub(crate) namespace: Arc<Namespace>,
     pub(crate) table: table::Table,
     pub(crate) locks: locks::Locks,
+    pub(crate) lock_delegations: locks::LockDelegations,
+    pub(crate) mappings: OnceLock<Weak<dyn Mappings>>,
     pub(crate) jobs: jobs::Jobs,
     pub(crate) merges: merges::Merges,
     backlog: backlog::Backlog,
+    drain: drain::Drain,
     guards: guards::Guards,
     /// The number of the last handle.
     handles: AtomicU64,
@@ -119,9 +128,12 @@ impl Files {
             namespace: Namespace::new(rpc.clone()),
             table: table::Table::default(),
             locks: locks::Locks::default(),
+            lock_delegations: locks::LockDelegations::default(),
+            mappings: OnceLock::new(),
             jobs: jobs::Jobs::default(),
             merges: merges::Merges::default(),
             backlog: backlog::Backlog::default(),
+            drain: drain::Drain::default(),
             guards: guards::Guards::default(),
             handles: AtomicU64::new(0),
             creations: creations::Creations::default(),
@@ -153,6 +165,7 @@ impl Files {
         self.rpc.start(weak);
         self.rpc.run_until_stopped(self.clone().keep_ticking());
         self.rpc.run_until_stopped(self.clone().keep_committing());
+        self.rpc.run_until_stopped(self.clone().keep_returning_idle_locks());
         self.rpc.run_until_stopped(self.clone().keep_writing_backlog());
         self.rpc.run_until_stopped(self.clone().keep_limiting_jobs());
     }

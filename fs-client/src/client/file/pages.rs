@@ -15,7 +15,6 @@ use wire::id::DataVersion;
 use wire::meta::WriteMode;
 
 use super::handle::File;
-use crate::locked;
 use crate::saved::{Attachments, HandoverError, Span};
 
 /// The bytes of one hash. The kernel's pages have this size or a multiple of it.
@@ -97,22 +96,21 @@ impl File {
             let stored = &self.inode.state().stored;
             (!stored.others_write).then_some(stored.versions.data)
         };
-        locked(&self.inode.pages)
-            .get_or_insert_with(|| PageHashes::new(sole_until, HashMap::new()))
-            .handles += 1;
+        self.inode.pages.lock().get_or_insert_with(|| PageHashes::new(sole_until, HashMap::new())).handles +=
+            1;
         self.is_mappable.store(true, Ordering::Relaxed);
     }
 
     /// The kernel's pages have this data, and zeros after it up to `len` bytes.
     pub(crate) fn note_pages(&self, offset: u64, len: u64, data: &[u8]) {
-        if let Some(pages) = &mut *locked(&self.inode.pages) {
+        if let Some(pages) = &mut *self.inode.pages.lock() {
             pages.record(offset, len, data);
         }
     }
 
     pub(super) fn stop_hashing_pages(&self) {
         if self.is_mappable.swap(false, Ordering::Relaxed) {
-            locked(&self.inode.pages).take_if(|pages| {
+            self.inode.pages.lock().take_if(|pages| {
                 pages.handles -= 1;
                 pages.handles == 0
             });

@@ -6,8 +6,9 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use wire::id::{Ino, LockHandle};
 use wire::meta::{Access, Timestamp};
@@ -21,7 +22,6 @@ use super::pages::{PageHashes, SavedHashes};
 use crate::client::lease::SeenLosses;
 use crate::client::lease::guards::{Guard, SavedGuard};
 use crate::error::Error;
-use crate::locked;
 use crate::saved::{Attachments, HandoverError, Span, entry};
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -128,7 +128,7 @@ impl Inode {
     /// `None` if the inode is neither open nor has an unreported error.
     fn save(&self, attachments: &mut Attachments) -> Result<Option<SavedInode>, HandoverError> {
         let Inode { ino, pages, state: _, changed: _, order: _, gate: _ } = self;
-        let pages = locked(pages).as_ref().map(|pages| pages.save(attachments));
+        let pages = pages.lock().as_ref().map(|pages| pages.save(attachments));
         let State {
             stored,
             latest,
@@ -150,6 +150,7 @@ impl Inode {
             version: _,
             created_in: _,
             harmless_xattrs: _,
+            open_elsewhere_at: _,
             layers_confirmed: _,
         } = &*self.state();
         if *handles == 0 && !failures.is_unreported {
@@ -242,12 +243,15 @@ impl Files {
             namespace: _,
             // Rule 1.
             backlog: _,
+            drain: _,
             jobs: _,
             merges: _,
             creations: _,
             recalls: _,
             report_end_of_write: _,
             follow_loss: _,
+            mappings: _,
+            lock_delegations: _,
             window: _,
             flight_slots: _,
             small_flight_slots: _,
@@ -270,7 +274,7 @@ impl Files {
             inodes,
             files: in_use.files.iter().map(|file| file.save(&mut guard_table)).collect(),
             locks: locks.save(),
-            live_guards: guard_table.indexes_of(&locked(&guards.0)),
+            live_guards: guard_table.indexes_of(&guards.0.lock()),
             used_guards: guard_table.indexes_of(&in_use.guards),
             guards: guard_table.guards.iter().map(|guard| guard.save()).collect(),
         })
@@ -284,7 +288,7 @@ impl Files {
         let SavedFiles { last_handle, inodes, files, locks, guards, live_guards, used_guards } = saved;
         self.handles.store(last_handle, Ordering::Relaxed);
         let guards: Vec<_> = guards.iter().map(Guard::restore).collect();
-        *locked(&self.guards.0) = guards_at(&guards, &live_guards)?;
+        *self.guards.0.lock() = guards_at(&guards, &live_guards)?;
         // The table does not keep them until their handles exist.
         let _inodes = inodes
             .into_iter()
@@ -302,7 +306,7 @@ impl Files {
         attachments: &Attachments,
     ) -> Result<Arc<Inode>, HandoverError> {
         let inode = self.table.enter(saved.ino);
-        *locked(&inode.pages) =
+        *inode.pages.lock() =
             saved.pages.map(|pages| PageHashes::restore(&pages, attachments)).transpose()?;
         let mut state = inode.state();
         (state.stored, state.latest) = attachments.decode(saved.attributes)?;

@@ -24,6 +24,7 @@ use wire::meta::WriteMode;
 use wire::net::BULK_BYTES;
 use wire::status::FsError;
 
+use super::drain::{DRAINED_UNCOMMITTED_BYTES, DRAINED_WINDOW_BYTES};
 use super::inode::{Inode, State};
 use super::{Files, Room};
 use crate::client::lease::Need;
@@ -92,6 +93,9 @@ impl Files {
         let is_active = !state.writeback.lease.is_none();
         if std::mem::replace(&mut state.upkeep.is_active, is_active) != is_active {
             self.table.set_active(inode, is_active);
+            if !is_active && state.handles > 0 {
+                self.namespace.leases.disown(inode.ino);
+            }
         }
         if state.failures.count != failures {
             self.table.keep_failed(inode);
@@ -157,8 +161,11 @@ impl Files {
     /// Whether the unstable data exceeds `times` times the configured amount.
     pub(super) fn has_unstable_beyond(&self, times: u64) -> bool {
         let all = self.rpc.metrics.uncommitted_bytes_now.load(Ordering::Relaxed);
-        all.saturating_sub(self.window.stalled.unstable_bytes())
-            > times * self.window.common.factor() * self.rpc.config.uncommitted_bytes as u64
+        let limit = match self.drain.is_on() {
+            true => DRAINED_UNCOMMITTED_BYTES,
+            false => self.window.common.factor() * self.rpc.config.uncommitted_bytes as u64,
+        };
+        all.saturating_sub(self.window.stalled.unstable_bytes()) > times * limit
     }
 
     fn take_due(self: &Arc<Self>, inode: &Arc<Inode>, state: &mut State) -> Vec<Due> {
@@ -367,8 +374,11 @@ impl Files {
 
     fn has_room_in_file(&self, state: &State, len: usize) -> bool {
         let taken = state.upkeep.window.bytes;
-        taken == 0
-            || taken + len as u64 <= self.window.common.factor() * self.rpc.config.file_window_bytes as u64
+        let limit = match self.drain.is_on() {
+            true => DRAINED_WINDOW_BYTES,
+            false => self.window.common.factor() * self.rpc.config.file_window_bytes as u64,
+        };
+        taken == 0 || taken + len as u64 <= limit
     }
 
     /// Reserves window space for a write, if any is free.
@@ -391,9 +401,12 @@ impl Files {
         }
         let _wait = wire::trace::wait("write window");
         let mut retry = Retry::until(&self.rpc.metrics, Instant::now() + self.rpc.config.deadline * 2);
+        // A window that has shrunk takes one byte for every two that leave it, so that its writer does not stand still.
+        let taken = || inode.state().upkeep.window.bytes;
+        let enough = taken().saturating_sub(2 * len as u64);
         loop {
             let changed = inode.changed.notified();
-            if self.has_room_in_file(&inode.state(), len) {
+            if taken() <= enough || self.has_room_in_file(&inode.state(), len) {
                 break;
             }
             self.update(inode, |state| state.writeback.hurry());

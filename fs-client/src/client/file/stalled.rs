@@ -49,7 +49,7 @@ fn stalls(map: &ClusterMap, chain: ChainId) -> bool {
 }
 
 impl Files {
-    fn is_stalled(&self, state: &State) -> bool {
+    pub(super) fn is_stalled(&self, state: &State) -> bool {
         if !self.window.stalled.is_possible.load(Ordering::Relaxed) {
             return false;
         }

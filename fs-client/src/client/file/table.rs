@@ -4,13 +4,13 @@
 //! that no handle has reported. An inode is active while it has a write lease.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use wire::id::Ino;
 
 use super::inode::{Inode, State};
 use crate::error::Error;
-use crate::locked;
 
 /// The most inodes that are kept for an unreported error.
 const MAX_FAILED: usize = 1024;
@@ -26,7 +26,7 @@ pub(crate) struct Table {
 impl Table {
     /// Takes an inode into use.
     pub(crate) fn enter(&self, ino: Ino) -> Arc<Inode> {
-        let mut inodes = locked(&self.inodes);
+        let mut inodes = self.inodes.lock();
         if let Some(inode) = inodes.get(&ino).and_then(Weak::upgrade) {
             return inode;
         }
@@ -42,19 +42,19 @@ impl Table {
 
     /// An inode, if it is in use.
     pub(crate) fn get(&self, ino: Ino) -> Option<Arc<Inode>> {
-        locked(&self.inodes).get(&ino)?.upgrade()
+        self.inodes.lock().get(&ino)?.upgrade()
     }
 
     pub(super) fn all(&self) -> Vec<Arc<Inode>> {
-        locked(&self.inodes).values().filter_map(Weak::upgrade).collect()
+        self.inodes.lock().values().filter_map(Weak::upgrade).collect()
     }
 
     pub(crate) fn active(&self) -> Vec<Arc<Inode>> {
-        locked(&self.active).values().cloned().collect()
+        self.active.lock().values().cloned().collect()
     }
 
     pub(crate) fn is_any_active(&self) -> bool {
-        !locked(&self.active).is_empty()
+        !self.active.lock().is_empty()
     }
 
     /// The inodes with writes that are not durable yet.
@@ -65,7 +65,7 @@ impl Table {
     }
 
     pub(super) fn set_active(&self, inode: &Arc<Inode>, is_active: bool) {
-        let mut active = locked(&self.active);
+        let mut active = self.active.lock();
         if is_active {
             active.insert(inode.ino, inode.clone())
         } else {
@@ -75,7 +75,7 @@ impl Table {
 
     /// Keeps an inode until a handle has reported its error.
     pub(super) fn keep_failed(&self, inode: &Arc<Inode>) {
-        let mut failed = locked(&self.failed);
+        let mut failed = self.failed.lock();
         if !failed.iter().any(|other| Arc::ptr_eq(other, inode)) {
             failed.truncate(MAX_FAILED - 1);
             failed.push_front(inode.clone());
@@ -86,7 +86,7 @@ impl Table {
     /// which the file was created, and once without a directory from the mount.
     pub(crate) fn report_losses(&self, uid: u32, dir: Option<Ino>) -> Result<(), Error> {
         let mut result = Ok(());
-        let failed = locked(&self.failed).clone();
+        let failed = self.failed.lock().clone();
         for inode in failed {
             let State { failures, created_in, .. } = &mut *inode.state();
             let is_covered = dir.is_none() || dir == *created_in;
@@ -99,11 +99,11 @@ impl Table {
     }
 
     pub(super) fn forget_reported(&self) {
-        let failed = locked(&self.failed).clone();
+        let failed = self.failed.lock().clone();
         for inode in failed {
             let state = inode.state();
             if !state.failures.is_unreported {
-                locked(&self.failed).retain(|other| !Arc::ptr_eq(other, &inode));
+                self.failed.lock().retain(|other| !Arc::ptr_eq(other, &inode));
             }
         }
     }

@@ -7,7 +7,6 @@ use tokio::time::Instant;
 
 use super::Files;
 use super::inode::{Inode, State};
-use crate::locked;
 
 const TICK: Duration = Duration::from_millis(200);
 /// A stream's bricks commit this often. A disk may take no write during a flush, and a long flush empties the link.
@@ -26,7 +25,7 @@ impl Files {
         while self.rpc.sleep_unless_stopping(TICK).await {
             self.rpc.operations.log_hanging(HANGING);
             self.table.forget_reported();
-            locked(&self.next_files).expire();
+            self.next_files.lock().expire();
             self.rpc.note_grants(self.table.is_any_active() || self.namespace.has_delegations());
             let now = Instant::now();
             for inode in self.table.active() {

@@ -11,14 +11,15 @@
 //! 4. A guarded operation never runs under a directory delegation, because those operations are sent even after the
 //!    session has ended.
 //!
-//! `hosts_guard` in the end-to-end tests checks all four.
+//! `slow::scheduler::guard` in the end-to-end tests checks all four.
 //!
 //! A guard can have a [`Deadline`] in place of a lock. It then outlasts sessions, discards nothing and allows delegations.
-//! It only refuses changes while its deadline has passed (`hosts_failover`: `a_job_that_is_lost_changes_no_file`).
+//! It only refuses changes while its deadline has passed (`slow::scheduler::failover`: `a_job_that_is_lost_changes_no_file`).
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
@@ -26,7 +27,6 @@ use wire::id::{Ino, LockHandle, LockOwner, SessionId};
 use wire::meta::{FsRequest, LeaseRequest, LockKind};
 
 use crate::error::Error;
-use crate::locked;
 use crate::saved::boot_time;
 
 /// How long a broken lock stays with a holder that waits for the loss, so that it can stop its work first.
@@ -64,12 +64,12 @@ impl Deadline {
     }
 
     pub(crate) fn known(&self) -> Duration {
-        *locked(&self.known)
+        *self.known.lock()
     }
 
     fn has_passed(&self) -> bool {
         let now = boot_time();
-        let mut known = locked(&self.known);
+        let mut known = self.known.lock();
         if now >= *known {
             *known = (self.read)(self.process).unwrap_or_default();
         }
@@ -155,7 +155,7 @@ impl Guard {
 
     /// Returns when the guard has ended.
     pub(crate) async fn until_ended(&self) {
-        locked(&self.state).awaited = true;
+        self.state.lock().awaited = true;
         // The sender lives in `self`.
         let _ = self.ended.subscribe().wait_for(|ended| *ended).await;
     }
@@ -165,13 +165,13 @@ impl Guard {
         self.ended.send_replace(true);
         if ending == Ending::Released {
             self.released.send_replace(true);
-        } else if locked(&self.state).awaited {
+        } else if self.state.lock().awaited {
             // A holder that is stopped or hangs never answers.
             let _ = timeout(BREAK_GRACE, self.released.subscribe().wait_for(|released| *released)).await;
         }
         loop {
             let left = self.left.notified();
-            if locked(&self.state).running == 0 {
+            if self.state.lock().running == 0 {
                 return;
             }
             left.await;
@@ -180,7 +180,7 @@ impl Guard {
 
     /// The session has ended, so operations in progress fail too.
     pub(crate) fn fence(&self) {
-        locked(&self.state).fenced = true;
+        self.state.lock().fenced = true;
         self.ended.send_replace(true);
     }
 }
@@ -201,7 +201,7 @@ impl Guard {
     pub(crate) fn save(&self) -> SavedGuard {
         let Guard { lock, session, deadline: _, state, ended, released, left: _ } = self;
         let HeldLock { ino, kind, owner, handle } = lock;
-        let State { fenced, awaited, running: _ } = *locked(state);
+        let State { fenced, awaited, running: _ } = *state.lock();
         let (lock, ended, released) = ((*ino, *kind, *owner, *handle), *ended.borrow(), *released.borrow());
         SavedGuard { lock, session: *session, fenced, awaited, ended, released }
     }
@@ -210,7 +210,7 @@ impl Guard {
         let SavedGuard { lock: (ino, kind, owner, handle), session, fenced, awaited, ended, released } =
             *saved;
         let guard = Guard::new(HeldLock { ino, kind, owner, handle }, session);
-        *locked(&guard.state) = State { running: 0, fenced, awaited };
+        *guard.state.lock() = State { running: 0, fenced, awaited };
         guard.ended.send_replace(ended);
         guard.released.send_replace(released);
         guard
@@ -227,7 +227,7 @@ impl Scope {
     /// # Errors
     /// [`Error::LockLost`] if one of the guards has ended.
     pub(crate) fn enter(guards: Vec<Arc<Guard>>) -> Result<Arc<Scope>, Error> {
-        guards.iter().for_each(|guard| locked(&guard.state).running += 1);
+        guards.iter().for_each(|guard| guard.state.lock().running += 1);
         // Counted first: a guard that ends from now on waits for this scope.
         let scope = Scope(guards);
         let is_over = scope.0.iter().any(|guard| guard.has_ended() || guard.is_overdue());
@@ -243,7 +243,7 @@ impl Scope {
 impl Drop for Scope {
     fn drop(&mut self) {
         for guard in &self.0 {
-            locked(&guard.state).running -= 1;
+            guard.state.lock().running -= 1;
             guard.left.notify_waiters();
         }
     }
@@ -274,7 +274,7 @@ pub(crate) fn of_operation() -> Vec<Arc<Guard>> {
 /// [`Error::LockLost`] if the session of one of its guards has ended, or a deadline has passed.
 pub(crate) fn before_write() -> Result<Vec<Arc<Guard>>, Error> {
     let mut guards = of_operation();
-    if guards.iter().any(|guard| guard.is_overdue() || locked(&guard.state).fenced) {
+    if guards.iter().any(|guard| guard.is_overdue() || guard.state.lock().fenced) {
         return Err(Error::LockLost);
     }
     guards.retain(|guard| guard.has_lock());

@@ -80,6 +80,7 @@ pub(crate) fn blank_attr(ino: Ino) -> Attr {
         data: Default::default(),
         known_holes: Default::default(),
         written: Default::default(),
+        changes: Default::default(),
     }
 }
 

@@ -9,9 +9,10 @@
 //!    (`lease_is_kept_until_a_failed_write_is_cancelled`).
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use wire::id::{DataVersion, Ino};
 use wire::meta::{Access, FsRequest, LeaseRequest, MAX_LEASE_BATCH};
@@ -19,7 +20,6 @@ use wire::meta::{Access, FsRequest, LeaseRequest, MAX_LEASE_BATCH};
 use super::Namespace;
 use crate::client::rpc::is_virtual;
 use crate::error::Error;
-use crate::locked;
 
 /// The pause after a batch that failed.
 const RETRY_AFTER: Duration = Duration::from_millis(200);
@@ -76,7 +76,7 @@ impl Notices {
         if is_virtual(key.0) {
             return;
         }
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         let open = state.open.entry(key).or_default();
         change(open);
         if open.handles == 0 && !open.is_reported {
@@ -90,33 +90,39 @@ impl Notices {
 
     /// Queues the release of a grant that the client has stopped using.
     pub(crate) fn released(&self, ino: Ino, grant: DataVersion) {
-        locked(&self.state).released.push((ino, grant));
+        self.state.lock().released.push((ino, grant));
         self.pending.notify_one();
     }
 
     /// All open files, which the caller reports.
     pub(crate) fn open_files(&self) -> Vec<Key> {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         state.open.values_mut().for_each(|open| open.is_reported = true);
         state.open.iter().filter(|(_, open)| open.handles > 0).map(|(key, _)| *key).collect()
     }
 
+    /// Whether one of these files is open.
+    pub(super) fn is_any_open(&self, inodes: &[Ino]) -> bool {
+        let state = self.state.lock();
+        inodes.iter().any(|ino| state.open.contains_key(&key(*ino, Access::Read)))
+    }
+
     /// Whether no notice is queued or in flight.
     pub(super) fn are_sent(&self) -> bool {
-        let state = locked(&self.state);
+        let state = self.state.lock();
         let is_any_in_flight = self.sending.try_lock().is_err() || self.releasing.try_write().is_err();
         state.changed.is_empty() && state.released.is_empty() && !is_any_in_flight
     }
 
     /// The files that the namespace may have as open, for a successor process.
     pub(super) fn save(&self) -> Vec<Key> {
-        let State { open, changed: _, released: _ } = &*locked(&self.state);
+        let State { open, changed: _, released: _ } = &*self.state.lock();
         open.iter().filter(|(_, open)| open.is_reported).map(|(key, _)| *key).collect()
     }
 
     /// Reports no file again, and reports those as closed that have no handle here.
     pub(super) fn restore(&self, reported: Vec<Key>) {
-        let State { open, changed, .. } = &mut *locked(&self.state);
+        let State { open, changed, .. } = &mut *self.state.lock();
         for key in reported {
             let open = open.entry(key).or_default();
             open.is_reported = true;
@@ -131,7 +137,7 @@ impl Notices {
 
     /// A new session has to report all open files.
     pub(crate) fn report_all(&self) {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         state.changed = state.open.keys().copied().collect();
         self.pending.notify_one();
     }
@@ -185,9 +191,9 @@ impl Namespace {
     pub(crate) async fn send_opens(&self) -> Result<(), Error> {
         let notices = &self.notices;
         let _one = notices.sending.lock().await;
-        let batches = locked(&notices.state).changed.len().div_ceil(MAX_LEASE_BATCH);
+        let batches = notices.state.lock().changed.len().div_ceil(MAX_LEASE_BATCH);
         for _ in 0..batches {
-            let (opened, closed) = locked(&notices.state).take_changes();
+            let (opened, closed) = notices.state.lock().take_changes();
             let mut batch = Batch { notices, changed: [&opened[..], &closed].concat(), released: Vec::new() };
             self.ask_fs(FsRequest::Lease(LeaseRequest::Opens { opened, closed }), self.rpc.deadline())
                 .await?;
@@ -199,7 +205,7 @@ impl Namespace {
     /// Sends all notices now.
     pub(crate) async fn send_notices(&self) -> Result<(), Error> {
         let _in_flight = self.notices.releasing.read().await;
-        let released = locked(&self.notices.state).take_released(|ino| self.rpc.abandoned.has(ino));
+        let released = self.notices.state.lock().take_released(|ino| self.rpc.abandoned.has(ino));
         let mut batch = Batch { notices: &self.notices, changed: Vec::new(), released };
         self.send_opens().await?;
         while !batch.released.is_empty() {

@@ -7,16 +7,18 @@
 
 use std::io;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::mpsc::Receiver;
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OwnedMutexGuard, RwLock, RwLockReadGuard};
 use tokio::time::Instant;
 use wire::id::Ino;
 use wire::meta::Attr;
+use wire::status::FsError;
 
 use super::source::Source;
 use super::view::{Change, KernelView, Purge};
@@ -24,7 +26,6 @@ use super::{Kernel, POLL_PERIOD, Probe, page_start};
 use crate::client::api::Client;
 use crate::client::file::{Content, Inode};
 use crate::error::Error;
-use crate::locked;
 
 /// A read waits at most so long for the kernel to take a new size.
 const CORRECTION_LIMIT: Duration = Duration::from_secs(60);
@@ -85,7 +86,7 @@ impl<S: Source> CachedFile<S> {
     }
 
     pub(super) fn view(&self) -> MutexGuard<'_, KernelView> {
-        locked(&self.view)
+        self.view.lock()
     }
 
     /// Runs work that blocks in the kernel. It outlives a caller that is dropped, so it has to own the turn that it needs.
@@ -145,7 +146,9 @@ impl<S: Source> CachedFile<S> {
                     return Ok(attr);
                 }
                 // The probe may have waited for a call that waited for the turn.
-                Err(error) if error.kind() == io::ErrorKind::TimedOut && Instant::now() < deadline => {}
+                Err(error) if error.kind() == io::ErrorKind::TimedOut && Instant::now() < deadline => {
+                    has_locked = false
+                }
                 Err(error) => return Err(self.uncorrected(begun, &error)),
             }
         }
@@ -164,17 +167,40 @@ impl<S: Source> CachedFile<S> {
             self.until_unlocked().await;
             tokio::time::sleep(POLL_PERIOD).await;
         }
+        self.view().unpin();
         turn
     }
 
-    /// Whether a change may still raise the kernel's size past this one. The first such answer starts `call`.
+    /// Whether a change may still raise the kernel's size past this one, or has pinned it. The first such answer starts `call`.
     fn awaits_change(&self, size: u64, call: &mut Option<Receiver<()>>) -> bool {
-        let may_exceed = self.view().may_exceed(size);
-        if may_exceed && call.get_or_insert_with(|| self.kernel.lock_inode(self.inode.ino)).try_recv().is_ok()
+        let is_awaited = self.view().awaits_change(size);
+        if is_awaited && call.get_or_insert_with(|| self.kernel.lock_inode(self.inode.ino)).try_recv().is_ok()
         {
             self.changes_have_ended();
         }
-        may_exceed
+        is_awaited
+    }
+
+    /// Keeps the kernel's size where it is, for a call that holds the inode's lock. Returns that size, if it can be known.
+    pub(super) async fn pin_size(self: &Arc<Self>) -> Option<u64> {
+        self.changes_have_ended();
+        let turn = self.turn.clone().lock_owned().await;
+        if let Some(size) = self.view().pin() {
+            return Some(size);
+        }
+        let measured = self.blocking(move |file| async move {
+            let _turn = turn;
+            let probe = file.kernel.probe(file.inode.ino).await?;
+            let mut view = file.view();
+            file.measure(&mut view, &*probe).map(|_| view.pin())
+        });
+        let log = |error: &io::Error| tracing::debug!(%error, "could not read the kernel's size of a file");
+        measured.await.ok()?.inspect_err(log).ok()?
+    }
+
+    /// Takes the turn, when the size is not pinned.
+    async fn turn_to_resize(&self) -> OwnedMutexGuard<()> {
+        self.lock_inode(self.turn.clone().lock_owned().await, u64::MAX).await
     }
 
     /// Rule 3. One of the mount's own threads has the inode's lock.
@@ -184,6 +210,10 @@ impl<S: Source> CachedFile<S> {
 
     /// Rule 2.
     fn uncorrected(&self, begun: Instant, error: &io::Error) -> Error {
+        // The file was closed or freed meanwhile. The caller can be a lock, which updates the files of other programs too.
+        if error.kind() == io::ErrorKind::NotFound {
+            return Error::Fs(FsError::Stale);
+        }
         tracing::warn!(inode = %self.inode.ino, %error, "a read fails, because the kernel may have a wrong size of the file");
         let (what, waited_ms) = ("the kernel to take a file's size".to_owned(), begun.elapsed().as_millis());
         Error::Deadline { what, waited_ms: waited_ms as u64, last: error.to_string() }
@@ -222,7 +252,7 @@ impl<S: Source> CachedFile<S> {
     /// Corrects the kernel's size before the reply to a `stat`, unless a write in progress prevents that.
     pub(crate) async fn show(self: &Arc<Self>, size: u64) -> Result<(), Error> {
         if !self.try_show(size) {
-            let turn = self.turn.clone().lock_owned().await;
+            let turn = self.turn_to_resize().await;
             // The next `stat` then needs no correction.
             self.awaits_change(size, &mut None);
             if let Err(error) = self.update(turn, size, None, Instant::now()).await? {
@@ -238,7 +268,7 @@ impl<S: Source> CachedFile<S> {
         self: &Arc<Self>,
         work: impl FnOnce(&dyn Fn(u64)) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let turn = self.turn.clone().lock_owned().await;
+        let turn = self.turn_to_resize().await;
         self.until_unlocked().await;
         let file = self.clone();
         let task = self.client.runtime().spawn_blocking(move || {
@@ -281,7 +311,7 @@ impl<S: Source> CachedFile<S> {
         let probe = self.kernel.probe(self.inode.ino).await?;
         let mut has_fetched = false;
         // The waiting reply is void now. If it was for a permission check, the kernel gets the mode from the fetch.
-        while self.measure(&*probe)? != size || (content.is_none() && !has_fetched) {
+        while self.measure(&mut self.view(), &*probe)? != size || (content.is_none() && !has_fetched) {
             if std::mem::replace(&mut has_fetched, true) {
                 if Instant::now() >= deadline {
                     return Err(io::Error::other("a write to the file is in progress"));
@@ -295,8 +325,7 @@ impl<S: Source> CachedFile<S> {
     }
 
     /// Returns the kernel's size. No reply changes the bounds meanwhile.
-    fn measure(&self, probe: &dyn Probe) -> io::Result<u64> {
-        let mut view = self.view();
+    fn measure(&self, view: &mut KernelView, probe: &dyn Probe) -> io::Result<u64> {
         self.kernel.void_replies(self.inode.ino);
         let size = probe.size()?;
         view.measured(size);
@@ -321,7 +350,7 @@ impl<S: Source> CachedFile<S> {
 
     /// Whether a program may have stored into the pages through a mapping.
     pub(crate) fn may_have_stores(&self) -> bool {
-        locked(&self.inode.pages).is_some() && self.view().has_pages()
+        self.inode.pages.lock().is_some() && self.view().has_pages()
     }
 
     /// Makes the kernel write back the stores of mappings, by dropping all pages.
@@ -334,13 +363,22 @@ impl<S: Source> CachedFile<S> {
         self.blocking(move |file| async move { file.kernel.drop_pages(file.inode.ino, range).await }).await
     }
 
-    /// Whether [`CachedFile::catch_up`] may have something to do.
-    pub(crate) fn may_be_behind(&self) -> bool {
+    pub(crate) fn has_pages(&self) -> bool {
+        self.view().has_pages()
+    }
+
+    /// Whether any handle can read the file.
+    pub(super) fn is_read(&self) -> bool {
         let has_readers = {
             let state = self.inode.state();
             state.handles > state.writers
         };
-        (has_readers || locked(&self.inode.pages).is_some())
+        has_readers || self.inode.pages.lock().is_some()
+    }
+
+    /// Whether [`CachedFile::catch_up`] may have something to do.
+    pub(super) fn may_be_behind(&self) -> bool {
+        self.is_read()
             && self
                 .client
                 .known_content(&self.inode)
@@ -348,7 +386,7 @@ impl<S: Source> CachedFile<S> {
     }
 
     /// Gives the kernel the pages and the size after all writes that have returned on other clients.
-    pub(crate) async fn catch_up(self: &Arc<Self>) -> Result<(), Error> {
+    pub(super) async fn catch_up(self: &Arc<Self>) -> Result<(), Error> {
         let (_, content) = self.client.content(&self.inode).await?;
         if !self.confirm_current(&content) {
             self.start_read().await?;
@@ -368,7 +406,7 @@ impl<S: Source> CachedFile<S> {
 
     /// Spares the write-back of mapped pages their comparison, which this client's own partial writes would fail.
     fn note_current(&self, content: &Content) {
-        if let Some(hashes) = locked(&self.inode.pages).as_mut().filter(|_| !content.others_write) {
+        if let Some(hashes) = self.inode.pages.lock().as_mut().filter(|_| !content.others_write) {
             hashes.are_current(content.token.version);
         }
     }
@@ -443,7 +481,7 @@ impl<S: Source> CachedFile<S> {
         // The kernel may have ignored a size below `end`. The fetch would then seem to raise the size, and be voided until
         // a drop, which waits for this read.
         if self.view().would_expose_padding(end) {
-            self.measure(&*probe)?;
+            self.measure(&mut self.view(), &*probe)?;
         }
         // The fetch cannot be awaited. After it has set the size, it waits for the pages of this read.
         let (until, mut fetch, mut call) = (Instant::now() + wait, None, None);
@@ -452,7 +490,7 @@ impl<S: Source> CachedFile<S> {
             if probe.size()? > end {
                 fetch.get_or_insert_with(|| probe.fetch());
             } else {
-                self.measure(&*probe)?;
+                self.measure(&mut self.view(), &*probe)?;
             }
             if self.view().may_pad(end) || Instant::now() >= until {
                 return Ok(());
@@ -498,7 +536,7 @@ impl<S: Source> CachedFile<S> {
     pub(crate) fn write_failed(self: &Arc<Self>, range: Range<u64>, direct_writer: Option<u32>) {
         self.view().write_failed();
         if direct_writer.is_some() {
-            *locked(&self.failed_writer) = direct_writer;
+            *self.failed_writer.lock() = direct_writer;
         }
         let file = self.clone();
         self.client.runtime().spawn(async move {
@@ -511,13 +549,13 @@ impl<S: Source> CachedFile<S> {
     /// A thread's call is about to write or to truncate.
     pub(crate) fn begin_change(&self, thread: u32) {
         self.view().begin_change();
-        locked(&self.failed_writer).take_if(|writer| *writer == thread);
+        self.failed_writer.lock().take_if(|writer| *writer == thread);
     }
 
     /// Whether a truncation is the kernel's own. After a failed direct write, the kernel truncates the file to the size
     /// that it knows. Other clients may have written past that size.
     pub(crate) fn is_cleanup(&self, thread: u32, size: u64) -> bool {
         let sizes = self.view().sizes();
-        locked(&self.failed_writer).take_if(|writer| *writer == thread).is_some() && sizes.with(size) == sizes
+        self.failed_writer.lock().take_if(|writer| *writer == thread).is_some() && sizes.with(size) == sizes
     }
 }

@@ -6,14 +6,16 @@
 //! | `reads` | the reads in progress, which can keep the size from rising |
 //! | `file` | drops pages and corrects the size before a reply |
 //! | `change` | delays the reply to a change until the kernel may apply it |
+//! | `doubts` | the open files that a lock has to refresh |
 //! | `source` | what those ask of the client |
 //!
 //! 1. A read starts only when the kernel has the size and the pages of the data version that the file's lease names
-//!    (`tests`: `hosts_races`).
-//! 2. The kernel's size never covers a zero with which it has padded a page (`hosts_page_cache`).
+//!    (`tests`: `slow::coherence::races`).
+//! 2. The kernel's size never covers a zero with which it has padded a page (`slow::coherence::page_cache`).
 //! 3. An open keeps the pages of an unchanged file (`an_unchanged_file_is_read_again_without_a_brick_call`).
 
 mod change;
+mod doubts;
 mod file;
 mod reads;
 #[cfg(test)]
@@ -24,15 +26,17 @@ mod view;
 use std::collections::HashMap;
 use std::io;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::mpsc::Receiver;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use wire::id::Ino;
 use wire::meta::{Attr, FileKind};
 
 pub(crate) use change::PendingChange;
+use doubts::Doubts;
 pub(crate) use file::CachedFile;
 use source::Source;
 pub(crate) use view::Change;
@@ -40,7 +44,6 @@ use view::{Bounds, KernelView};
 
 use super::api::Client;
 use super::file::{ContentToken, Inode};
-use crate::locked;
 use crate::timing::CHECK_PAGES_EVERY;
 
 /// The number of slots for the sizes of closed files. A file that has lost its slot has an unknown size, unless the
@@ -127,27 +130,29 @@ pub(crate) struct PageCache<S: Source = Client> {
     kernel: Arc<dyn Kernel>,
     /// Locked before a view, which is locked before an inode's state.
     table: Mutex<Table<S>>,
+    /// No other lock is taken under this one.
+    doubts: Mutex<Doubts>,
 }
 
 impl<S: Source> PageCache<S> {
     pub(crate) fn new(client: S, kernel: Arc<dyn Kernel>) -> Self {
         let table = Table { open: HashMap::new(), closed: HashMap::new(), slots: vec![None; SIZE_SLOTS] };
-        Self { client, kernel, table: Mutex::new(table) }
+        Self { client, kernel, table: Mutex::new(table), doubts: Mutex::default() }
     }
 
     /// A file that is open.
     pub(crate) fn get(&self, ino: Ino) -> Option<Arc<CachedFile<S>>> {
-        locked(&self.table).open.get(&ino).map(|(file, _)| file.clone())
+        self.table.lock().open.get(&ino).map(|(file, _)| file.clone())
     }
 
     /// The inodes of the open files.
     pub(crate) fn open_files(&self) -> Vec<Ino> {
-        locked(&self.table).open.keys().copied().collect()
+        self.table.lock().open.keys().copied().collect()
     }
 
     /// The open files that pass a test.
     pub(crate) fn files_that(&self, test: impl Fn(&CachedFile<S>) -> bool) -> Vec<Arc<CachedFile<S>>> {
-        let mut files: Vec<_> = locked(&self.table).open.values().map(|(file, _)| file.clone()).collect();
+        let mut files: Vec<_> = self.table.lock().open.values().map(|(file, _)| file.clone()).collect();
         files.retain(|file| test(file));
         files
     }
@@ -171,17 +176,24 @@ impl<S: Source> PageCache<S> {
         self.record_if_closed(attr, None)
     }
 
-    /// Records attributes before a reply to `SETATTR` or `LINK`, which the kernel applies without a check.
-    pub(crate) fn show_unchecked(&self, attr: &Attr, truncates: bool) -> Option<PendingChange<S>> {
+    /// Records the attributes for a reply to `SETATTR` or `LINK`, which the kernel applies without a check. Returns those to
+    /// send: unless the call truncates, an open file keeps the size that the kernel has. No program sees that size, because
+    /// the kernel does not cache the reply.
+    pub(crate) async fn show_unchecked(&self, attr: Attr, truncates: bool) -> Attr {
         let change = Change::Attributes { size: attr.size, truncates };
-        self.record_if_closed(attr, Some(change)).map(|file| PendingChange::new(file, change))
+        let Some(file) = self.record_if_closed(&attr, Some(change)) else { return attr };
+        if !truncates && let Some(size) = file.pin_size().await {
+            return Attr { size, ..attr };
+        }
+        PendingChange::new(file, change).ready().await;
+        attr
     }
 
     fn record_if_closed(&self, attr: &Attr, change: Option<Change>) -> Option<Arc<CachedFile<S>>> {
         if attr.kind != FileKind::File {
             return None;
         }
-        let mut table = locked(&self.table);
+        let mut table = self.table.lock();
         if let Some((file, _)) = table.open.get(&attr.ino) {
             return Some(file.clone());
         }
@@ -200,7 +212,7 @@ impl<S: Source> PageCache<S> {
 
     /// Records a notification about a file before it is sent. The kernel may ignore the size in the next reply.
     pub(crate) fn voiding(&self, ino: Ino) {
-        locked(&self.table).slot(ino, Bounds::UNKNOWN);
+        self.table.lock().slot(ino, Bounds::UNKNOWN);
     }
 
     /// Counts a new handle, which was opened at `content`. Returns whether the kernel is to keep its pages, which it
@@ -208,7 +220,8 @@ impl<S: Source> PageCache<S> {
     pub(crate) fn opened(&self, inode: &Arc<Inode>, content: Option<ContentToken>, may_keep: bool) -> bool {
         let ino = inode.ino;
         let token = content.filter(|_| may_keep);
-        let mut table = locked(&self.table);
+        let mut table = self.table.lock();
+        self.doubts.lock().opened(ino);
         if let Some((cached, handles)) = table.open.get_mut(&ino) {
             *handles += 1;
             let cached = cached.clone();
@@ -226,7 +239,8 @@ impl<S: Source> PageCache<S> {
     /// Counts a handle that another process has opened. The kernel may have any pages and any size.
     pub(crate) fn adopt(&self, inode: &Arc<Inode>) {
         let unknown = || (self.cached_file(inode, KernelView::unknown()), 0);
-        locked(&self.table).open.entry(inode.ino).or_insert_with(unknown).1 += 1;
+        self.table.lock().open.entry(inode.ino).or_insert_with(unknown).1 += 1;
+        self.doubts.lock().opened(inode.ino);
     }
 
     fn cached_file(&self, inode: &Arc<Inode>, view: KernelView) -> Arc<CachedFile<S>> {
@@ -235,7 +249,7 @@ impl<S: Source> PageCache<S> {
 
     /// Stops counting a handle. `was_delivered` says that the kernel has had it.
     pub(crate) fn closed(&self, ino: Ino, was_delivered: bool) {
-        let mut table = locked(&self.table);
+        let mut table = self.table.lock();
         let Some((file, handles)) = table.open.get_mut(&ino) else { return };
         *handles -= 1;
         let is_last = *handles == 0;
@@ -251,6 +265,7 @@ impl<S: Source> PageCache<S> {
             return;
         }
         table.open.remove(&ino);
+        self.doubts.lock().closed(ino);
         *table.slot(ino, sizes) = Slot { ino, sizes, unapplied };
         if let Some(token) = token.filter(|token| sizes == Bounds::exactly(token.size)) {
             table.closed.insert(ino, token);
@@ -259,7 +274,7 @@ impl<S: Source> PageCache<S> {
 
     /// The kernel has dropped an inode with its pages.
     pub(crate) fn forget(&self, ino: Ino) {
-        locked(&self.table).closed.remove(&ino);
+        self.table.lock().closed.remove(&ino);
     }
 
     /// Renews the leases of the open files that have pages, and never returns.

@@ -10,6 +10,8 @@
 //! 5. Only a correction lowers the size after another client's truncation (`only_a_correction_lowers_the_size`).
 //! 6. The upper bound covers a change until its call has released the inode's lock
 //!    (`a_change_keeps_the_upper_bound_until_its_call_has_ended`).
+//! 7. A `SETATTR` or `LINK` that does not truncate *pins* the size in its reply. The kernel takes no other one until that
+//!    call has released the inode's lock (`a_pinned_size_stays_until_its_call_has_ended`).
 
 use std::ops::Range;
 
@@ -241,7 +243,8 @@ impl KernelView {
     /// Rule 3. Records a size before its reply, and returns whether the kernel may take it.
     pub(super) fn show(&mut self, size: u64) -> bool {
         self.sizes = self.sizes.with(size);
-        let is_allowed = !self.would_expose_padding(size);
+        let is_allowed =
+            !self.would_expose_padding(size) && self.pinned().is_none_or(|pinned| pinned == size);
         if is_allowed {
             self.allowed = size;
         }
@@ -326,7 +329,7 @@ impl KernelView {
         if high < self.sizes.high {
             self.reads.size_fell(high);
         }
-        self.sizes = Bounds { low: size, high };
+        self.sizes = Bounds { low: size, high }.with(self.pinned().unwrap_or(size));
         self.allowed = size;
         self.raised_to = high;
     }
@@ -389,8 +392,30 @@ impl KernelView {
     }
 
     /// Whether a change may still raise the kernel's size past this one.
-    pub(super) fn may_exceed(&self, size: u64) -> bool {
+    fn may_exceed(&self, size: u64) -> bool {
         self.unapplied.is_some_and(|change| change.end() > size)
+    }
+
+    /// Whether a correction to this size has to wait for the end of a call.
+    pub(super) fn awaits_change(&self, size: u64) -> bool {
+        self.may_exceed(size) || self.pinned().is_some()
+    }
+
+    fn pinned(&self) -> Option<u64> {
+        let Some(Change::Attributes { size, truncates: false }) = self.unapplied else { return None };
+        Some(size)
+    }
+
+    /// Pins the kernel's size and returns it, if it is known exactly (rule 7).
+    pub(super) fn pin(&mut self) -> Option<u64> {
+        let size = (self.sizes.low == self.sizes.high).then_some(self.sizes.low)?;
+        self.unapplied = Some(Change::Attributes { size, truncates: false });
+        Some(size)
+    }
+
+    /// The call that has pinned the size has had the time to end.
+    pub(super) fn unpin(&mut self) {
+        self.unapplied = self.unapplied.filter(|_| self.pinned().is_none());
     }
 
     /// Whether the correction for this content needs the inode's lock. After another client's truncation, an append that
@@ -401,7 +426,7 @@ impl KernelView {
         if self.has_direct_writes && is_foreign && size < high {
             self.unapplied = Some(Change::Direct { end: high });
         }
-        self.may_exceed(size)
+        self.awaits_change(size)
     }
 
     /// Rule 6. No call that changes the file is in progress.
@@ -477,6 +502,17 @@ mod tests {
             view.measured(8);
             assert!(view.may_pad(8));
         }
+    }
+
+    /// Another client appends while the kernel applies the reply to a `chmod`.
+    #[test]
+    fn a_pinned_size_stays_until_its_call_has_ended() {
+        let mut view = KernelView::opened(None, false, Bounds::exactly(10), progress(1, 10));
+        assert_eq!(view.pin(), Some(10));
+        assert!(view.awaits_change(20) && !view.show(20) && view.show(10));
+        view.changes_have_ended();
+        assert!(!view.awaits_change(20) && view.show(20));
+        assert_eq!(view.pin(), None, "the kernel has one of two sizes");
     }
 
     #[test]

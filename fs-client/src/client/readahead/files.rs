@@ -19,7 +19,7 @@ use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::Instant;
 use wire::id::Ino;
-use wire::meta::{FileVersions, Timestamp};
+use wire::meta::{ChangeId, FileVersions};
 
 use super::Outcome;
 use crate::error::Error;
@@ -52,7 +52,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(1);
 const MAX_AGE: Duration = Duration::from_secs(60);
 
 /// Identifies the content of a file that no client is writing.
-pub(crate) type Stamp = (Timestamp, FileVersions);
+pub(crate) type Stamp = (ChangeId, FileVersions);
 
 /// A file as a read lease shows it.
 #[derive(Debug, Clone, Copy)]

@@ -13,15 +13,15 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use wire::chunk::BLOCK_BYTES;
 use wire::id::Ino;
 
 use super::{PIECE_BYTES, part_of};
-use crate::locked;
 
 /// Shortest file that is streamed.
 const LEAST_BYTES: u64 = 64 << 20;
@@ -61,7 +61,7 @@ impl Streams {
 
     /// What a stream reads for a range within one piece: the range, and what it will likely want next.
     pub(crate) fn widen(&self, (ino, stream): (Ino, &Stream), range: &Range<u64>, size: u64) -> Range<u64> {
-        let (wider, has_jumped_about) = locked(&stream.recent).widen(range, size);
+        let (wider, has_jumped_about) = stream.recent.lock().widen(range, size);
         if has_jumped_about {
             self.remember(ino);
         }
@@ -69,7 +69,7 @@ impl Streams {
     }
 
     fn remember(&self, ino: Ino) {
-        let mut jumped_in = locked(&self.jumped_in);
+        let mut jumped_in = self.jumped_in.lock();
         if jumped_in.len() == MOST_REMEMBERED {
             jumped_in.pop_front();
         }
@@ -77,7 +77,7 @@ impl Streams {
     }
 
     fn remembers(&self, ino: Ino) -> bool {
-        locked(&self.jumped_in).contains(&ino)
+        self.jumped_in.lock().contains(&ino)
     }
 }
 
@@ -91,12 +91,12 @@ pub(crate) struct Stream {
 impl Stream {
     /// The bytes, if they are kept.
     pub(crate) fn find(&self, version: u64, range: &Range<u64>) -> Option<Bytes> {
-        locked(&self.recent).find(version, range)
+        self.recent.lock().find(version, range)
     }
 
     /// Caches the data of a read.
     pub(crate) fn keep(&self, version: u64, range: Range<u64>, bytes: Bytes) {
-        locked(&self.recent).keep(version, range, bytes);
+        self.recent.lock().keep(version, range, bytes);
     }
 }
 

@@ -21,7 +21,7 @@ use wire::brick::{AbandonedWrite, BrickRequest, ChainRef, Need, WriterId};
 use wire::id::Ino;
 use wire::net::typed::CallError;
 use wire::status::Advice;
-use wire::version::{Added, LAYERS};
+use wire::version::Added;
 
 use super::Rpc;
 use crate::error::Error;
@@ -80,7 +80,7 @@ impl<'a> Attempts<'a> {
 
 impl Drop for Attempts<'_> {
     fn drop(&mut self) {
-        if let Some(write) = self.last.filter(|_| self.rpc.map().version() >= LAYERS) {
+        if let Some(write) = self.last {
             self.rpc.abandoned.0.send_modify(|all| all.push((self.file, write)));
         }
     }

@@ -4,16 +4,15 @@
 //! so no range here can be out of date. Without a degraded read this takes no memory.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep};
 use wire::chunk::{ChunkKey, MAX_IO_BYTES};
-
-use crate::locked;
 
 /// A cell is this much of a piece, from a multiple of this on.
 pub(super) const CELL_BYTES: u32 = MAX_IO_BYTES;
@@ -33,7 +32,7 @@ pub(super) struct Cells(Arc<Mutex<VecDeque<(Key, Instant, Cell)>>>);
 impl Cells {
     /// The cell with this key. The first user that can fills it.
     pub(super) fn get(&self, runtime: &Handle, key: Key) -> Cell {
-        let mut cells = locked(&self.0);
+        let mut cells = self.0.lock();
         if let Some((.., cell)) = cells.iter().find(|(other, ..)| *other == key) {
             return cell.clone();
         }
@@ -51,7 +50,7 @@ impl Cells {
     async fn expire(self) {
         loop {
             sleep(LIFETIME).await;
-            let mut cells = locked(&self.0);
+            let mut cells = self.0.lock();
             cells.retain(|(_, since, _)| since.elapsed() < LIFETIME);
             if cells.is_empty() {
                 return;

@@ -4,6 +4,8 @@
 //! 1. Every chunk that existed before the listing began, and exists until it passes, is given once, in
 //!    order of index (`lanes_join_up_in_order`).
 //! 2. The next page of a chain is fetched only when its last one is used up (`lanes_join_up_in_order`).
+//! 3. A lost chain has every chunk in which the file [can have data](wire::data_map). A chain that does not serve is not asked
+//!    unless it has such a chunk (`a_damaged_file_has_one_map`).
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -39,6 +41,8 @@ pub(crate) enum Fill {
     Part,
     /// Everything.
     Whole,
+    /// Its chain is lost or outdated, so nobody knows.
+    Lost,
 }
 
 impl Existing {
@@ -113,6 +117,12 @@ impl Lanes {
         }
     }
 
+    /// Answers for a lost chain.
+    fn fill_lost(&mut self, number: u64, indexes: impl Iterator<Item = u64>) {
+        let chunks = indexes.take(LARGEST_PAGE as usize).map(|index| Existing { index, fill: Fill::Lost });
+        self.fill(number, chunks, false);
+    }
+
     /// The index of the next chunk; only to be asked when nothing is wanted.
     fn peek(&self) -> Option<u64> {
         self.lanes.iter().filter_map(|lane| lane.found.front()).map(|chunk| chunk.index).min()
@@ -143,6 +153,7 @@ pub(crate) struct ChunkListing {
     /// From the top.
     layers: Vec<LayerListing>,
     page: u32,
+    has_lost_chunks: bool,
 }
 
 impl ChunkListing {
@@ -172,7 +183,12 @@ impl ChunkListing {
                 lanes: Lanes::new(chains, indexes.start, until),
             });
         }
-        Ok(Self { rpc: rpc.clone(), stack: Arc::new(stack), layers, page: FIRST_PAGE })
+        Ok(Self { rpc: rpc.clone(), stack: Arc::new(stack), layers, page: FIRST_PAGE, has_lost_chunks: true })
+    }
+
+    /// Leaves out the chunks of lost chains.
+    pub(crate) fn without_lost(self) -> Self {
+        Self { has_lost_chunks: false, ..self }
     }
 
     /// The next chunks that exist. There are fewer than `most` only at the end.
@@ -191,6 +207,10 @@ impl ChunkListing {
         loop {
             let mut calls = JoinSet::new();
             let chunk_bytes = self.stack.layout.chunk_bytes;
+            let map = self.rpc.map();
+            let rest_of = |lanes: &Lanes, from: u64| {
+                self.stack.possible_data(self.stack.start_of(from)..self.stack.start_of(lanes.until))
+            };
             for (depth, LayerListing { data, placement, lanes, .. }) in self.layers.iter_mut().enumerate() {
                 let layout = match *placement {
                     Placement::Replicated(layout) => layout,
@@ -202,12 +222,19 @@ impl ChunkListing {
                     }
                 };
                 for (lane, from) in lanes.wanted() {
+                    let count = lanes.lanes.len() as u64;
+                    if layout.chain(&map, lane).is_some_and(|chain| !map.is_served(chain))
+                        && rest_of(lanes, from).chunks_in_lane(chunk_bytes, lane, count).next().is_none()
+                    {
+                        lanes.fill(lane, [], true);
+                        continue;
+                    }
                     // A brick reads the chunks of all its chains to fill a page, so a short range gets a short page.
-                    let share = (lanes.until - from).div_ceil(lanes.lanes.len() as u64);
+                    let share = (lanes.until - from).div_ceil(count);
                     let page = u32::try_from(share).map_or(self.page, |share| share.min(self.page));
                     let (rpc, stack, data) = (self.rpc.clone(), self.stack.clone(), *data);
                     calls.spawn(part_of_operation(async move {
-                        (depth, lane, rpc.file_chunks((&stack, data, layout), lane, from, page).await)
+                        (depth, lane, from, rpc.file_chunks((&stack, data, layout), lane, from, page).await)
                     }));
                 }
             }
@@ -215,13 +242,19 @@ impl ChunkListing {
                 return Ok(());
             }
             while let Some(done) = calls.join_next().await {
-                let (depth, lane, answer) = done.map_err(|_| Error::Stopping)?;
-                let (chunks, end) = answer?;
-                self.layers[depth].lanes.fill(
-                    lane,
-                    chunks.iter().map(|chunk| Existing::of(chunk, chunk_bytes)),
-                    end,
-                );
+                let (depth, lane, from, answer) = done.map_err(|_| Error::Stopping)?;
+                let lanes = &mut self.layers[depth].lanes;
+                match answer {
+                    Err(Error::Lost { .. }) if self.has_lost_chunks => {
+                        let count = lanes.lanes.len() as u64;
+                        lanes.fill_lost(lane, rest_of(lanes, from).chunks_in_lane(chunk_bytes, lane, count));
+                    }
+                    Err(Error::Lost { .. }) => lanes.fill(lane, [], true),
+                    answer => {
+                        let (chunks, end) = answer?;
+                        lanes.fill(lane, chunks.iter().map(|chunk| Existing::of(chunk, chunk_bytes)), end);
+                    }
+                }
             }
             self.page = (self.page * 4).min(LARGEST_PAGE);
         }
@@ -235,6 +268,7 @@ impl ChunkListing {
         for layer in self.layers.iter_mut().filter(|layer| layer.lanes.peek() == Some(index)) {
             fill = Some(match (fill, layer.lanes.pop()?.fill) {
                 (Some(Fill::Whole), _) => Fill::Whole,
+                (Some(Fill::Lost), _) | (_, Fill::Lost) => Fill::Lost,
                 (None, Fill::Whole) if layer.visible_end >= chunk_end => Fill::Whole,
                 (None | Some(Fill::Empty), Fill::Empty) => Fill::Empty,
                 _ => Fill::Part,

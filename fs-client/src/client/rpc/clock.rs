@@ -2,26 +2,25 @@
 //! them and the operations that the leader applies.
 //!
 //! The clock counts from a time in a reply, by the monotonic clock. The system clock is used only before the first such
-//! reply, which a namespace of protocol 3 sends with a delegation.
+//! reply.
 //!
 //! 1. Its times strictly increase, and follow every ctime in a reply (`times_follow_replies`).
 //! 2. It is not ahead of the leader's clock, which would otherwise lower an mtime that programs have seen
 //!    (`clock_is_a_lower_bound_of_the_leaders`).
 //! 3. It goes back only when the leader's does by more than [`MAX_CLOCK_STEP`] (`wrong_clock_is_forgotten`).
 
-use std::sync::Mutex;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use wire::meta::{
     ClockReading, ClusterReply, ClusterRequest, FsReply, MAX_CLOCK_STEP, MetaReply, Timestamp, slewed,
 };
-use wire::version::{Added, CLUSTER_CLOCK};
+use wire::version::Added;
 
 use super::Rpc;
 use super::session::{RequestTime, slept};
-use crate::locked;
 
 /// A ctime that is further ahead of the clock comes from a leader whose own clock was wrong.
 const MAX_LAG: Duration = Duration::from_secs(1);
@@ -53,7 +52,7 @@ pub(crate) struct Clock(Mutex<State>);
 impl Clock {
     /// The time for a change that happens now.
     pub(crate) fn now(&self) -> Timestamp {
-        let mut state = locked(&self.0);
+        let mut state = self.0.lock();
         let Some(estimate) = state.estimate() else { return Timestamp::now() };
         state.latest = estimate.max(state.latest.next());
         state.latest
@@ -61,7 +60,7 @@ impl Clock {
 
     /// Takes a time that the leader read after the request `asked`. `is_slewed` is `None` if the reply does not say.
     fn set(&self, time: Timestamp, asked: RequestTime, is_slewed: Option<bool>) {
-        let mut state = locked(&self.0);
+        let mut state = self.0.lock();
         // An estimate that the reply does not contradict comes from a faster reply, and is closer.
         let estimate = state.estimate();
         let possible = time..=time.plus(asked.ago(slept()));
@@ -76,12 +75,12 @@ impl Clock {
     /// Takes the leader's clocks from the reply to the request `asked`, at which the system clock showed `system`.
     pub(super) fn absorb(&self, reading: ClockReading, asked: RequestTime, system: Timestamp) {
         self.set(reading.time, asked, Some(reading.time > reading.system));
-        locked(&self.0).offset_ms = Some(reading.offset_ms(system, Timestamp::now()));
+        self.0.lock().offset_ms = Some(reading.offset_ms(system, Timestamp::now()));
     }
 
     /// The last measured offset of this machine's system clock.
     pub(super) fn offset_ms(&self) -> Option<i64> {
-        locked(&self.0).offset_ms
+        self.0.lock().offset_ms
     }
 
     /// Learns from the reply to a request about files.
@@ -95,7 +94,7 @@ impl Clock {
 
     /// Makes all later times later than a ctime.
     fn follow(&self, ctime: Timestamp) {
-        let mut state = locked(&self.0);
+        let mut state = self.0.lock();
         if ctime > state.latest && state.estimate().is_some_and(|estimate| ctime.since(estimate) <= MAX_LAG) {
             state.latest = ctime;
         }
@@ -113,22 +112,19 @@ pub(super) struct SavedClock {
 
 impl Clock {
     pub(super) fn save(&self) -> SavedClock {
-        let State { base, is_slewed, latest, offset_ms: _ } = *locked(&self.0);
+        let State { base, is_slewed, latest, offset_ms: _ } = *self.0.lock();
         SavedClock { base: base.map(|(time, arrived)| (time, arrived.since_boot())), is_slewed, latest }
     }
 
     pub(super) fn restore(&self, &SavedClock { base, is_slewed, latest }: &SavedClock) {
         let base = base.map(|(time, arrived)| (time, RequestTime::from_boot(arrived)));
-        *locked(&self.0) = State { base, is_slewed, latest, offset_ms: None };
+        *self.0.lock() = State { base, is_slewed, latest, offset_ms: None };
     }
 }
 
 impl Rpc {
     /// Reads the leader's clock, and reports the offset of this machine's system clock.
     pub(super) async fn read_clock(&self) {
-        if self.map().version() < CLUSTER_CLOCK {
-            return;
-        }
         let call = self.cluster_call(ClusterRequest::Clock(Added(self.clock.offset_ms())));
         let (asked, system) = (RequestTime::now(), Timestamp::now());
         match self.meta_with_payload(&call, Bytes::new(), asked.at + self.renewal_limit()).await {

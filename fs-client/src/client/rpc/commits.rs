@@ -7,10 +7,11 @@
 //! 4. A caller stops waiting for a brick that its writes no longer need (`a_dead_member_does_not_hold_up_fsync`).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -23,7 +24,6 @@ use wire::net::{CallError, NetError};
 use super::retry::Retry;
 use super::{Rpc, Service};
 use crate::error::Error;
-use crate::locked;
 
 /// How long a shared commit waits for further callers.
 const GATHER: Duration = Duration::from_millis(2);
@@ -80,7 +80,7 @@ pub(super) struct Batches(Mutex<HashMap<BrickId, Arc<Batch>>>);
 
 impl Batches {
     fn join(&self, brick: BrickId, urgency: Urgency, now: Instant) -> Arc<Batch> {
-        let mut batches = locked(&self.0);
+        let mut batches = self.0.lock();
         let last = batches.get(&brick);
         let spaced = last.filter(|_| urgency == Urgency::Background).map_or(now, |last| last.due + SPACING);
         let due = spaced.max(now + GATHER);

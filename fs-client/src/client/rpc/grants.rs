@@ -11,20 +11,20 @@
 //!    outdated (`tests/whitebox`: `restricted_client_reads_no_byte_past_a_limit`).
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use wire::brick::Need;
 use wire::grant::{AccessGrant, GRANT_LIFETIME, GrantRequest, GrantValidity};
 use wire::id::Ino;
 use wire::meta::{FsReply, FsRequest};
 use wire::status::Status;
-use wire::version::{ACCESS_GRANTS, Added};
+use wire::version::Added;
 
 use super::Rpc;
 use crate::error::Error;
-use crate::locked;
 
 /// The most cached grants. A full cache keeps only those that are being fetched.
 const MAX_GRANTS: usize = 1 << 14;
@@ -38,7 +38,7 @@ pub(super) struct Grants(Mutex<HashMap<GrantRequest, Slot>>);
 
 impl Grants {
     fn slot(&self, request: GrantRequest) -> Slot {
-        let mut slots = locked(&self.0);
+        let mut slots = self.0.lock();
         if slots.len() >= MAX_GRANTS {
             slots.retain(|_, slot| Arc::strong_count(slot) > 1);
         }
@@ -64,7 +64,7 @@ impl Rpc {
         deadline: Instant,
     ) -> Result<Vec<AccessGrant>, Error> {
         let mut grants: Vec<AccessGrant> = Vec::new();
-        if self.needs_grants() && self.map().version() >= ACCESS_GRANTS {
+        if self.needs_grants() {
             for (file, need) in needs() {
                 if !grants.iter().any(|grant| grant.claims.covers(&need)) {
                     // The box keeps the futures of all other clients small.

@@ -4,8 +4,10 @@
 //! 1. A block comes from the highest layer that covers it, wherever that is (`converted_files_match_their_copies`).
 //! 2. A coded layer covers everything below its size, and has data there except in its [holes](super::holes).
 //! 3. A restricted client has one brick do all that (`tests/whitebox`: `restricted_client_uses_a_coded_file`).
-//! 4. A known hole reads as zeros even if its chunk is unreadable (`hole_on_a_lost_chain_reads_as_zeros`). The bricks are
-//!    still asked first, because they can have newer data after a rollback of the namespace.
+//! 4. A known hole reads as zeros even if its chunk is unreadable (`hole_on_a_lost_chain_reads_as_zeros`). Bricks that serve
+//!    are still asked first, because they can have newer data after a rollback of the namespace.
+//! 5. All other bytes of a lost chunk count as data, so that a copy reads them and fails
+//!    (`a_damaged_file_has_one_map`).
 
 use std::ops::Range;
 
@@ -70,13 +72,16 @@ impl Rpc {
     pub(crate) async fn read_piece(&self, stack: &Stack, piece: Piece) -> Result<Bytes, Error> {
         let start = stack.start_of(piece.index).saturating_add(piece.offset.into());
         let bytes = start..start.saturating_add(piece.len.into());
+        if self.is_unserved_hole(stack, piece.index, bytes.clone()) {
+            return Ok(Bytes::new());
+        }
         match self.read_checked(stack, piece).await {
             Err(Error::Lost { .. } | Error::Corrupt { .. }) if stack.known_holes.overlaps(bytes.clone()) => {}
             read => return read,
         }
         // Rule 4. Each part lies within the piece.
         let mut parts = Vec::new();
-        for part in stack.known_holes.gaps_in(bytes) {
+        for part in stack.possible_data(bytes).parts() {
             let offset = piece.offset + (part.start - start) as u32;
             let part = Piece { offset, len: (part.end - part.start) as u32, ..piece };
             parts.push((offset, Box::pin(self.read_checked(stack, part)).await?));
@@ -169,8 +174,19 @@ impl Rpc {
 
     /// Where a chunk holds data. That includes lost data, whose read then fails.
     pub(crate) async fn extents(&self, stack: &Stack, index: u64) -> Result<Vec<Extent>, Error> {
-        let mut extents = self.present_extents(stack, index).await?;
-        self.check_current(stack, stack.layers_in(index), index)?;
+        let start = stack.start_of(index);
+        let bytes = start..stack.start_of(index + 1).min(stack.stored_size.max(start));
+        if !bytes.is_empty() && self.is_unserved_hole(stack, index, bytes.clone()) {
+            return Ok(Vec::new());
+        }
+        let present = self.present_extents(stack, index).await;
+        let checked = present
+            .and_then(|found| self.check_current(stack, stack.layers_in(index), index).map(|()| found));
+        let in_chunk = |part: Range<u64>| extent((part.start - start) as u32..(part.end - start) as u32);
+        let mut extents = match checked {
+            Err(Error::Lost { .. }) => stack.possible_data(bytes).parts().filter_map(in_chunk).collect(),
+            checked => checked?,
+        };
         extents.extend(stack.known_in(index, Extent { offset: 0, len: stack.layout.chunk_bytes }));
         Ok(union(extents))
     }

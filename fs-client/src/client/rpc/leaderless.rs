@@ -18,10 +18,11 @@
 //! 3. The client keeps earlier writes and closes, and sends them when there is a leader again. It does the same for
 //!    files opened meanwhile.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use wire::id::{CallSeq, MapEpoch};
@@ -35,7 +36,6 @@ use wire::status::{FsError, Status};
 
 use super::Rpc;
 use crate::error::Error;
-use crate::locked;
 use crate::metrics::add;
 
 /// The client searches for a leader when the session has not been renewed for this long. It exceeds the renewal
@@ -143,7 +143,7 @@ impl Rpc {
 impl Rpc {
     /// Whether the namespace has no leader, so that the client is read-only.
     pub(crate) fn is_leaderless(&self) -> bool {
-        locked(&self.leaderless.0).is_some()
+        self.leaderless.0.lock().is_some()
     }
 
     /// Whether a program may change something now.
@@ -160,7 +160,7 @@ impl Rpc {
         match request {
             F::Lock(_) | F::TestLock(_) if self.is_leaderless() => Err(FsError::NoLocks.into()),
             F::Lease(_) | F::Unlock { .. } | F::DropLocks { .. } | F::SetAttr { .. } => Ok(()),
-            F::FlushDelegated { .. } | F::ReleaseDelegation { .. } => Ok(()),
+            F::FlushDelegated { .. } | F::ReleaseDelegation { .. } | F::ReturnLocks(_) => Ok(()),
             request if request.is_mutation() => self.may_change(),
             _ => Ok(()),
         }
@@ -173,7 +173,7 @@ impl Rpc {
         request: &FsRequest,
         deadline: Instant,
     ) -> Option<Result<FsReply, Error>> {
-        let member = (*locked(&self.leaderless.0))?;
+        let member = (*self.leaderless.0.lock())?;
         let wants_file = reads_file(request);
         let request = match request.inode() {
             Some(ino) if wants_file => FsRequest::ReadInline { ino },
@@ -192,7 +192,7 @@ impl Rpc {
             Err(error) => {
                 // The server has contact with others again, or is down too.
                 tracing::info!(%member, %error, "the namespace server no longer serves stale reads");
-                locked(&self.leaderless.0).take_if(|asked| *asked == member);
+                self.leaderless.0.lock().take_if(|asked| *asked == member);
                 None
             }
         }
@@ -200,7 +200,7 @@ impl Rpc {
 
     /// Leaves the read-only mode, because there is a leader.
     pub(super) fn is_led(&self) {
-        if locked(&self.leaderless.0).take().is_some() {
+        if self.leaderless.0.lock().take().is_some() {
             tracing::info!(
                 "the namespace has a leader or is electing one; files are writable again as soon as it answers"
             );
@@ -211,7 +211,7 @@ impl Rpc {
         if let Some(map) = left.map {
             self.session.absorb_map(*map);
         }
-        let mut asked = locked(&self.leaderless.0);
+        let mut asked = self.leaderless.0.lock();
         if asked.is_none() {
             *asked = Some(left.member);
             let (at, seconds) = (left.member, left.away.ms / 1000);

@@ -1,16 +1,16 @@
 //! What the client knows of each brick's load and reachability, and the numbers of its writes.
 
 use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use wire::id::{BrickId, CallSeq};
 
 use super::detours::Contact;
-use crate::locked;
 
 /// A brick that did not reply is tried last for this long.
 const SHUNNED_FOR: Duration = Duration::from_secs(2);
@@ -60,23 +60,23 @@ pub(super) struct Number<'a> {
 impl Number<'_> {
     /// Below this one, nothing is waited for.
     pub(super) fn answered_below(&self) -> CallSeq {
-        CallSeq(locked(&self.loads.numbers).waiting.first().copied().unwrap_or(self.seq))
+        CallSeq(self.loads.numbers.lock().waiting.first().copied().unwrap_or(self.seq))
     }
 }
 
 impl Drop for Number<'_> {
     fn drop(&mut self) {
-        locked(&self.loads.numbers).waiting.remove(&self.seq);
+        self.loads.numbers.lock().waiting.remove(&self.seq);
     }
 }
 
 impl Loads {
     pub(super) fn of(&self, brick: BrickId) -> Arc<Load> {
-        locked(&self.bricks).entry(brick).or_default().clone()
+        self.bricks.lock().entry(brick).or_default().clone()
     }
 
     pub(super) fn number(&self) -> Number<'_> {
-        let mut numbers = locked(&self.numbers);
+        let mut numbers = self.numbers.lock();
         numbers.last += 1;
         let seq = numbers.last;
         numbers.waiting.insert(seq);
@@ -87,29 +87,29 @@ impl Loads {
     /// the same session, or take it for a retry.
     pub(super) fn save(&self) -> u64 {
         let Loads { numbers, bricks: _, turn: _, lost_touch: _ } = self;
-        let Numbers { last, waiting: _ } = &*locked(numbers);
+        let Numbers { last, waiting: _ } = &*numbers.lock();
         *last
     }
 
     pub(super) fn restore(&self, last: u64) {
-        locked(&self.numbers).last = last;
+        self.numbers.lock().last = last;
     }
 
     /// Bricks that were ever asked something.
     pub(super) fn all(&self) -> Vec<BrickId> {
-        locked(&self.bricks).keys().copied().collect()
+        self.bricks.lock().keys().copied().collect()
     }
 
     /// Reads or changes the state of the contact with a brick.
     pub(super) fn contact<T>(&self, brick: BrickId, look: impl FnOnce(&mut Contact) -> T) -> T {
-        look(&mut locked(&self.of(brick).contact))
+        look(&mut self.of(brick).contact.lock())
     }
 
     /// A brick has said something.
     pub(super) fn heard(&self, brick: BrickId, now: Instant) {
         let load = self.of(brick);
         let still_asked = load.in_flight.load(Ordering::Relaxed) > 0;
-        if locked(&load.contact).heard(now, still_asked) {
+        if load.contact.lock().heard(now, still_asked) {
             tracing::info!(%brick, "the brick is reachable again");
         }
     }
@@ -118,19 +118,19 @@ impl Loads {
     pub(super) fn shun(&self, brick: BrickId) -> bool {
         let now = Instant::now();
         let load = self.of(brick);
-        let before = locked(&load.shunned_until).replace(now + SHUNNED_FOR);
+        let before = load.shunned_until.lock().replace(now + SHUNNED_FOR);
         before.is_none_or(|until| until <= now)
     }
 
     /// Prefers other replicas for a while.
     pub(super) fn note_slow(&self, brick: BrickId) {
         let load = self.of(brick);
-        *locked(&load.slow_until) = Some(Instant::now() + SLOW_FOR);
+        *load.slow_until.lock() = Some(Instant::now() + SLOW_FOR);
     }
 
     fn responsiveness(&self, brick: BrickId, now: Instant) -> Responsiveness {
         let load = self.of(brick);
-        let lasts = |until: &Mutex<Option<Instant>>| locked(until).is_some_and(|until| until > now);
+        let lasts = |until: &Mutex<Option<Instant>>| until.lock().is_some_and(|until| until > now);
         if lasts(&load.shunned_until) {
             Responsiveness::Shunned
         } else if lasts(&load.slow_until) {
@@ -175,7 +175,7 @@ pub(super) struct Counted(Arc<Load>);
 impl Counted {
     pub(super) fn new(load: Arc<Load>) -> Self {
         load.in_flight.fetch_add(1, Ordering::Relaxed);
-        locked(&load.contact).asked(Instant::now());
+        load.contact.lock().asked(Instant::now());
         Self(load)
     }
 }
@@ -183,7 +183,7 @@ impl Counted {
 impl Drop for Counted {
     fn drop(&mut self) {
         if self.0.in_flight.fetch_sub(1, Ordering::Relaxed) == 1 {
-            locked(&self.0.contact).rests();
+            self.0.contact.lock().rests();
         }
     }
 }

@@ -5,19 +5,19 @@
 //! 2. A read fails if its chain may have [old bytes](wire::map::MissedWrites) of one of its layers
 //!    (`outdated_chain_serves_only_unchanged_files`).
 
-use std::sync::Mutex;
+use std::ops::Range;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use wire::brick::Extent;
 use wire::id::Ino;
 use wire::layer::{Layer, Placement};
 use wire::meta::{ClusterRequest, LossReport};
-use wire::version::{Added, LOSS_DETECTION};
+use wire::version::Added;
 
 use super::{Rpc, Stack};
 use crate::error::Error;
-use crate::locked;
 
 /// The least time between two reports, and the longest wait for the reply to one.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
@@ -55,6 +55,16 @@ impl Stack {
 }
 
 impl Rpc {
+    /// Whether these bytes of a chunk are a known hole on a chain that does not serve. Nobody asks that chain for them.
+    pub(super) fn is_unserved_hole(&self, stack: &Stack, index: u64, bytes: Range<u64>) -> bool {
+        if stack.known_holes.is_empty() || !stack.possible_data(bytes.clone()).is_empty() {
+            return false;
+        }
+        let map = self.map();
+        let mut chains = stack.layers_in(index).flat_map(|layer| layer.placement.chains(&map, bytes.clone()));
+        chains.any(|chain| !map.is_served(chain))
+    }
+
     /// Rule 2, for a chunk of these layers. The caller has the reply, so the map is at least as new as the chain.
     pub(super) fn check_current<'a>(
         &self,
@@ -77,12 +87,12 @@ impl Rpc {
 
     /// Reports that a read has found lost data, so that the cluster does not count as healthy.
     pub(crate) async fn report_loss(&self, file: Ino) {
-        if self.map().version() < LOSS_DETECTION || self.needs_grants() {
+        if self.needs_grants() {
             return;
         }
         let now = Instant::now();
         {
-            let mut last = locked(&self.last_loss_report.0);
+            let mut last = self.last_loss_report.0.lock();
             if last.is_some_and(|last| now < last + REPORT_EVERY) {
                 return;
             }

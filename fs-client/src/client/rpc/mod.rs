@@ -31,9 +31,10 @@ mod stack;
 mod throttle;
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -63,7 +64,6 @@ pub(crate) use stack::{Stack, Validity};
 
 use crate::config::ClientConfig;
 use crate::error::Error;
-use crate::locked;
 use crate::metrics::Counters;
 use crate::stuck::Operations;
 
@@ -199,7 +199,7 @@ impl Rpc {
 
     /// Spawns a task that ends when the client stops.
     pub(crate) fn run_until_stopped(&self, task: impl Future<Output = ()> + Send + 'static) {
-        locked(&self.tasks).push(self.runtime.spawn(task));
+        self.tasks.lock().push(self.runtime.spawn(task));
     }
 
     /// Signals the background tasks to end. Returns `false` if they were signalled before.
@@ -209,7 +209,7 @@ impl Rpc {
 
     /// Waits for the background tasks to end, and aborts those that do not.
     pub(crate) async fn join_tasks(&self) {
-        let tasks = std::mem::take(&mut *locked(&self.tasks));
+        let tasks = std::mem::take(&mut *self.tasks.lock());
         for mut task in tasks {
             if timeout(STOP, &mut task).await.is_err() {
                 task.abort();
@@ -269,7 +269,7 @@ impl Rpc {
 
     /// How short of disk space the namespace is.
     pub(crate) fn namespace_space(&self) -> DiskSpace {
-        *locked(&self.namespace_space)
+        *self.namespace_space.lock()
     }
 
     /// The largest file to store inline, in bytes. It is 0 if the namespace has fewer servers than a pool has copies, or is

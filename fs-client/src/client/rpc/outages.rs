@@ -10,9 +10,9 @@
 //! 3. The reads of writes and of jobs keep their own timeouts (`write_keeps_its_timeout_after_reads_have_failed`).
 
 use std::collections::HashMap;
-use std::sync::Mutex;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use wire::id::{ChainEpoch, ChainId};
 use wire::map::ClusterMap;
@@ -20,7 +20,6 @@ use wire::map::ClusterMap;
 use super::retry::Retry;
 use super::{Rpc, Stack};
 use crate::error::Error;
-use crate::locked;
 
 /// See rule 1. A later read waits again.
 const FAILS_FOR: Duration = Duration::from_secs(5);
@@ -64,7 +63,7 @@ impl Rpc {
         let (map, timeout) = (self.map(), self.config.deadline);
         let Some(chain) = chain.filter(|_| stack.shares_timeout) else { return Ok(()) };
         let Some(outage) = Outage::of(&map, chain) else { return Ok(()) };
-        let mut outages = locked(&self.outages.0);
+        let mut outages = self.outages.0.lock();
         outages.retain(|_, since| since.elapsed() < timeout + FAILS_FOR);
         if outages.entry(outage).or_insert_with(Instant::now).elapsed() < timeout {
             return Ok(());

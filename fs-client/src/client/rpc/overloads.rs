@@ -8,16 +8,15 @@
 
 use std::collections::HashMap;
 use std::pin::pin;
-use std::sync::Mutex;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 use wire::id::BrickId;
 use wire::net::CallError;
 use wire::status::Status;
 
 use super::retry::Retry;
-use crate::locked;
 
 /// Work that succeeds after this time shows overload.
 const LATE_AFTER: Duration = Duration::from_secs(1);
@@ -50,7 +49,7 @@ impl Overloads {
 
     pub(super) fn note(&self, service: Service) {
         let now = Instant::now();
-        let mut last_seen = locked(&self.last_seen);
+        let mut last_seen = self.last_seen.lock();
         last_seen.insert(service, now);
         if matches!(service, Service::Brick(_)) {
             last_seen.insert(Service::AnyBrick, now);
@@ -71,12 +70,12 @@ impl Overloads {
     }
 
     pub(crate) fn is_recent(&self, service: Service, within: Duration) -> bool {
-        locked(&self.last_seen).get(&service).is_some_and(|seen| seen.elapsed() < within)
+        self.last_seen.lock().get(&service).is_some_and(|seen| seen.elapsed() < within)
     }
 
     /// The deadline of an operation that waits for these services (rule 1).
     pub(crate) fn extended(&self, deadline: Instant, services: impl IntoIterator<Item = Service>) -> Instant {
-        let last_seen = locked(&self.last_seen);
+        let last_seen = self.last_seen.lock();
         let times = services.into_iter().filter_map(|service| last_seen.get(&service));
         times.map(|seen| *seen + self.timeout).fold(deadline, Instant::max)
     }

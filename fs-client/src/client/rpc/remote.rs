@@ -79,9 +79,7 @@ impl RemoteReader for LayerReader {
             tracing::debug!(?error, "could not read layers for a restricted client");
             Err(match error {
                 Some(Error::Lost { .. } | Error::Corrupt { .. }) => Status::Corrupt,
-                _ if rpc.overloads.is_recent(Service::AnyBrick, DEADLINE) => {
-                    Status::overloaded(read.map.version())
-                }
+                _ if rpc.overloads.is_recent(Service::AnyBrick, DEADLINE) => Status::OVERLOADED,
                 _ => Status::Busy,
             })
         })

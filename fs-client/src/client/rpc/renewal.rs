@@ -15,13 +15,11 @@ use wire::meta::{
 };
 use wire::net::CallError;
 use wire::status::{Advice, Status};
-use wire::version::RENEWAL_NEWS;
 
 use super::retry::Retry;
 use super::session::{self, RequestTime};
 use super::{LongPoll, Rpc, Service};
 use crate::error::Error;
-use crate::locked;
 use crate::metrics::add;
 
 /// Longest wait for the map by a call that has failed, and is to be tried again.
@@ -220,7 +218,7 @@ impl Rpc {
 
     fn absorb_servers(&self, servers: &[ServerInfo]) {
         self.voters.store(servers.iter().filter(|server| server.votes).count(), Ordering::Relaxed);
-        *locked(&self.namespace_space) = DiskSpace::of_voters(servers);
+        *self.namespace_space.lock() = DiskSpace::of_voters(servers);
         self.members.learn(servers.iter().map(|server| server.endpoint));
     }
 
@@ -261,8 +259,7 @@ impl Rpc {
             // The number is taken first, so that a request with a later number closes each listed file.
             let number = tell.then(|| self.session.take_number());
             let open = self.listener().filter(|_| tell).map(|listener| listener.open_files());
-            let query = (self.map().version() >= RENEWAL_NEWS)
-                .then(|| RenewalQuery { clock_offset_ms: self.clock.offset_ms() });
+            let query = Some(RenewalQuery { clock_offset_ms: self.clock.offset_ms() });
             let (asked, system) = (RequestTime::now(), Timestamp::now());
             let deadline = asked.at + self.renewal_limit();
             let call = MetaCall {
@@ -293,12 +290,9 @@ impl Rpc {
                     self.is_led();
                     // If this request carried the list, another demand for it means that it was lost.
                     tell = tell_open && !tell;
-                    match news.0 {
-                        Some(RenewalNews { clock, servers }) => {
-                            self.clock.absorb(clock, asked, system);
-                            self.absorb_servers(&servers);
-                        }
-                        None => self.learn_members().await,
+                    if let Some(RenewalNews { clock, servers }) = news.0 {
+                        self.clock.absorb(clock, asked, system);
+                        self.absorb_servers(&servers);
                     }
                 }
                 Ok(_) => tracing::error!("the namespace sent an unexpected reply to a session renewal"),

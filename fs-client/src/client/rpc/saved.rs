@@ -59,6 +59,7 @@ impl Contact {
         members.replace_configured(config.namespaces.clone());
         members.learn(servers);
         let map = fetch_map((&members, &net), config.attempt_timeout, deadline).await?;
+        map.check_version()?;
         Ok(Contact { config, net, members, map })
     }
 }

@@ -5,11 +5,12 @@
 //!    (`a_frozen_session_numbers_no_request`).
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
@@ -27,7 +28,6 @@ use super::overloads::{Overloads, Service};
 use super::retry::Retry;
 use crate::config::ClientConfig;
 use crate::error::Error;
-use crate::locked;
 use crate::metrics::{Counters, add};
 use crate::saved::boot_time;
 
@@ -124,18 +124,18 @@ impl Session {
     }
 
     pub(crate) fn id(&self) -> SessionId {
-        locked(&self.current).0
+        self.current.lock().0
     }
 
     /// A new session takes the place of this one.
     pub(super) fn replace(&self, grant: &SessionGrant, asked: RequestTime) {
-        *locked(&self.trust) = (ttl_of(grant), asked);
-        *locked(&self.current) = (grant.session, Duration::from_millis(u64::from(grant.renew_ms.max(10))));
+        *self.trust.lock() = (ttl_of(grant), asked);
+        *self.current.lock() = (grant.session, Duration::from_millis(u64::from(grant.renew_ms.max(10))));
     }
 
     /// The client's credential is revoked, which has ended the session before its time.
     pub(super) fn revoke(&self) {
-        locked(&self.trust).0 = Duration::ZERO;
+        self.trust.lock().0 = Duration::ZERO;
         self.is_revoked.store(true, Ordering::SeqCst);
         self.renewed.notify_waiters();
     }
@@ -147,7 +147,7 @@ impl Session {
 
     /// The namespace has answered a call that keeps the session alive and was made then.
     pub(super) fn note_heard(&self, asked: RequestTime) {
-        let mut trust = locked(&self.trust);
+        let mut trust = self.trust.lock();
         if asked.at > trust.1.at {
             trust.1 = asked;
         }
@@ -157,36 +157,36 @@ impl Session {
 
     /// Records that the namespace has applied the flush that was sent at `asked`.
     pub(crate) fn note_told(&self, asked: RequestTime) {
-        *locked(&self.told) = asked;
+        *self.told.lock() = asked;
         self.renewed.notify_waiters();
     }
 
     /// The time since the last request that is known to have reached the namespace.
     pub(crate) fn silent_for(&self) -> Duration {
-        let told = *locked(&self.told);
+        let told = *self.told.lock();
         told.ago(slept()).min(self.unheard_for())
     }
 
     /// Whether the namespace may be about to evict the session, so that its leases and locks are unreliable.
     pub(crate) fn is_in_jeopardy(&self) -> bool {
-        let (ttl, heard) = *locked(&self.trust);
+        let (ttl, heard) = *self.trust.lock();
         heard.ago(slept()) >= ttl * 3 / 4
     }
 
     /// For how long the namespace is certain to keep the session, with a tenth off for clocks that run at different rates.
     pub(crate) fn guaranteed_for(&self) -> Duration {
-        let (ttl, heard) = *locked(&self.trust);
+        let (ttl, heard) = *self.trust.lock();
         (ttl * 9 / 10).saturating_sub(heard.ago(slept()))
     }
 
     /// How long ago the last call was made that kept it alive.
     pub(crate) fn unheard_for(&self) -> Duration {
-        let heard = locked(&self.trust).1;
+        let heard = self.trust.lock().1;
         heard.ago(slept())
     }
 
     pub(crate) fn renew_every(&self) -> Duration {
-        locked(&self.current).1
+        self.current.lock().1
     }
 
     pub(crate) fn map(&self) -> Arc<ClusterMap> {
@@ -214,7 +214,7 @@ impl Session {
 
     /// Numbers a request. The namespace keeps its answer until the number is dropped.
     pub(super) fn take_number(&self) -> Awaited<'_> {
-        let mut numbers = locked(&self.numbers);
+        let mut numbers = self.numbers.lock();
         let number = numbers.next;
         numbers.next += 1;
         numbers.awaited.insert(number);
@@ -222,7 +222,7 @@ impl Session {
     }
 
     pub(super) fn answered_below(&self) -> CallSeq {
-        let numbers = locked(&self.numbers);
+        let numbers = self.numbers.lock();
         CallSeq(numbers.awaited.first().copied().unwrap_or(numbers.next))
     }
 }
@@ -242,7 +242,7 @@ pub(super) struct SavedSession {
 impl Session {
     /// Rule 2. Returns false, and does nothing, while a change or the opening of a session is in flight.
     pub(crate) fn freeze(&self) -> bool {
-        let numbers = locked(&self.numbers);
+        let numbers = self.numbers.lock();
         // Set first: a task that starts to open a session after the check sees it.
         self.is_frozen.send_replace(true);
         let is_idle = numbers.awaited.is_empty() && self.reopening.try_lock().is_ok();
@@ -286,13 +286,13 @@ impl Session {
             refreshing: _,
             reopening: _,
         } = self;
-        let ((id, renew_every), (ttl, heard)) = (*locked(current), *locked(trust));
+        let ((id, renew_every), (ttl, heard)) = (*current.lock(), *trust.lock());
         SavedSession {
             id,
             ttl,
             renew_every,
             renewed_at: heard.since_boot(),
-            next_number: locked(numbers).next,
+            next_number: numbers.lock().next,
         }
     }
 
@@ -301,7 +301,7 @@ impl Session {
         let grant =
             SessionGrant { session: saved.id, ttl_ms: ms(saved.ttl), renew_ms: ms(saved.renew_every), map };
         let session = Session::new((grant, RequestTime::from_boot(saved.renewed_at)));
-        locked(&session.numbers).next = saved.next_number.saturating_add(SKIPPED_NUMBERS);
+        session.numbers.lock().next = saved.next_number.saturating_add(SKIPPED_NUMBERS);
         session
     }
 }
@@ -311,7 +311,7 @@ pub(super) struct Awaited<'a>(&'a Session, pub(super) u64);
 
 impl Drop for Awaited<'_> {
     fn drop(&mut self) {
-        locked(&self.0.numbers).awaited.remove(&self.1);
+        self.0.numbers.lock().awaited.remove(&self.1);
     }
 }
 
@@ -352,6 +352,7 @@ pub(super) async fn open(
         overloads.excuse(&mut retry, [Service::Namespace]);
         match answer {
             Ok((MetaReply::Cluster(ClusterReply::Session(grant)), _)) => {
+                grant.map.check_version()?;
                 add(&metrics.sessions, 1);
                 tracing::info!(session = %grant.session, map = %grant.map.epoch, "opened a session");
                 return Ok((grant, asked));

@@ -13,6 +13,7 @@ use std::time::Duration;
 use wire::brick::Remote;
 use wire::chunk::ChunkKey;
 use wire::coded::CodedLayout;
+use wire::data_map::PossibleData;
 use wire::id::Ino;
 use wire::layer::{self, ChunkLayer, Holes, Layer, Placement};
 use wire::layout::FileLayout;
@@ -126,6 +127,11 @@ impl Stack {
     /// The same layers, which show only zeros in these bytes.
     pub(crate) fn with_known_holes(self, known_holes: Ranges) -> Stack {
         Stack { known_holes, ..self }
+    }
+
+    /// Where the layers can have data within these bytes.
+    pub(crate) fn possible_data(&self, bytes: Range<u64>) -> PossibleData {
+        PossibleData::new(bytes, &self.known_holes)
     }
 
     /// The layer with this data number.

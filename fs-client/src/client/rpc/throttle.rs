@@ -15,15 +15,15 @@
 //! 5. Users take turns (`users_take_turns`).
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 use wire::fair::{Queue, Requester};
 use wire::id::BrickId;
 
-use crate::locked;
 use crate::stuck::waiting_for;
 
 /// Shorter transfers neither wait nor count. A shorter write costs a seek, so it asks for this size.
@@ -199,7 +199,7 @@ impl Throttle {
         let (tell, mut told) = oneshot::channel();
         let waiter =
             Waiter { choice: choice.to_vec(), bytes, standing, since: Instant::now(), excused, tell };
-        locked(&self.0).line.push(Requester::current(), waiter);
+        self.0.lock().line.push(Requester::current(), waiter);
         loop {
             self.call_next();
             if let Ok(turn) = timeout(LOOK_EVERY, &mut told).await {
@@ -210,13 +210,13 @@ impl Throttle {
     }
 
     fn begin_at_once(&self, choice: &[BrickId], bytes: u64) -> Option<BrickId> {
-        let mut state = locked(&self.0);
+        let mut state = self.0.lock();
         if state.line.is_empty() { state.gauges.begin(choice, bytes, Instant::now()) } else { None }
     }
 
     fn end(&self, brick: BrickId, bytes: u64, arrived: Option<u64>) {
         {
-            let (State { gauges, line }, now) = (&mut *locked(&self.0), Instant::now());
+            let (State { gauges, line }, now) = (&mut *self.0.lock(), Instant::now());
             gauges.end(brick, bytes, arrived, now);
             // A waiter whose brick is idle waits for the mount's link, which is making progress.
             let moves =
@@ -234,7 +234,7 @@ impl Throttle {
     fn call_next(&self) {
         let mut called = Vec::new();
         {
-            let (State { gauges, line }, now) = (&mut *locked(&self.0), Instant::now());
+            let (State { gauges, line }, now) = (&mut *self.0.lock(), Instant::now());
             while line.take(|waiter| waiter.tell.is_closed()).is_some() {}
             for standing in [Standing::Again, Standing::New] {
                 let mut chosen = None;
@@ -348,7 +348,7 @@ mod tests {
         assert!(now(&mut last).await.is_none());
         drop(called);
         assert!(now(last).await.is_some());
-        let state = locked(&throttle.0);
+        let state = throttle.0.lock();
         assert_eq!((state.gauges.in_flight(A), state.line.len()), (0, 0));
     }
 

@@ -121,9 +121,6 @@ impl Unflushed {
     /// Adds everything that is unflushed to stored attributes.
     pub(super) fn apply_to(&self, attr: &mut Attr) {
         if let Some(written) = self.written() {
-            // Programs see the ctime that the flush will store, so that the flush does not look like another change.
-            attr.ctime =
-                Written { mtime: self.later_mtime().unwrap_or(written.mtime), ..written }.least_ctime(attr);
             written.apply_to(attr);
         }
         let Some(Deferred { late: DeferredSetAttr { changes, at }, .. }) = self.deferred else { return };

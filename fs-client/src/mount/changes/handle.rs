@@ -7,9 +7,9 @@
 //! 3. The bytes of an undelivered reply go to the next reader (`what_nobody_heard_is_given_again`).
 //! 4. A poller that found no events is woken when one arrives (`who_polled_is_woken`).
 
-use std::sync::Mutex;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use wire::id::{Ino, JournalIndex};
@@ -17,7 +17,6 @@ use wire::meta::Changes;
 
 use super::text;
 use crate::client::LongPoll;
-use crate::locked;
 use crate::saved::{Attachments, HandoverError, Span};
 
 /// The duration of the shortest poll of the namespace.
@@ -75,12 +74,12 @@ impl WatchHandle {
 
     /// The journal position.
     pub(in crate::mount) fn after(&self) -> JournalIndex {
-        locked(&self.state).after
+        self.state.lock().after
     }
 
     /// Moves the position, so that the next read begins after this journal entry.
     pub(in crate::mount) fn begin_after(&self, after: JournalIndex) {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         state.after = after;
         state.text.clear();
         state.ended = false;
@@ -88,7 +87,7 @@ impl WatchHandle {
 
     /// Adds the events that were fetched from position `asked`. It ignores them if the position has moved since.
     pub(in crate::mount) fn absorb(&self, asked: JournalIndex, told: &Changes) {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         if state.after != asked || state.ended {
             return;
         }
@@ -100,7 +99,7 @@ impl WatchHandle {
     /// Passes up to `room` unread bytes to `give`, or no bytes at the end. `give` returns whether its reply was
     /// delivered. Returns whether the handle was ready.
     pub(in crate::mount) fn give(&self, room: usize, give: impl FnOnce(&[u8]) -> bool) -> bool {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         if !state.is_ready() {
             return false;
         }
@@ -114,7 +113,7 @@ impl WatchHandle {
 
     /// Checks for events. If there are none, it registers the poll handle `waits`.
     pub(in crate::mount) fn poll(&self, waits: Option<u64>) -> Polled {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         if state.is_ready() {
             return Polled::Ready { ended: state.ended };
         }
@@ -126,7 +125,7 @@ impl WatchHandle {
 
     /// The poll handle to wake, if events have arrived. That ends the fetching task's duty.
     pub(in crate::mount) fn lookout(&self) -> Option<u64> {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         if !state.is_ready() {
             return None;
         }
@@ -149,12 +148,12 @@ pub(in crate::mount) struct SavedWatch {
 impl WatchHandle {
     /// The poll handle of a program that may be waiting.
     pub(in crate::mount) fn poller(&self) -> Option<u64> {
-        locked(&self.state).polled
+        self.state.lock().polled
     }
 
     pub(in crate::mount) fn save(&self, attachments: &mut Attachments) -> SavedWatch {
         let WatchHandle { dir, state, closed: _, polls: _ } = self;
-        let State { after, text, ended, polled, has_lookout: _ } = &*locked(state);
+        let State { after, text, ended, polled, has_lookout: _ } = &*state.lock();
         SavedWatch { dir: *dir, after: *after, text: attachments.add(text), ended: *ended, polled: *polled }
     }
 

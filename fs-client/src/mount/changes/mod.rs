@@ -52,6 +52,7 @@ pub(super) fn attr_of(dir: &Attr) -> Attr {
         data: Default::default(),
         known_holes: Default::default(),
         written: Default::default(),
+        changes: Default::default(),
         ..*dir
     }
 }

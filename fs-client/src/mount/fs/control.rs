@@ -1,12 +1,12 @@
 //! Requests about the [control file](crate::mount::volume::control) of a directory.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rustix::io::Errno;
 use wire::id::Ino;
 
 use super::Adapter;
-use crate::locked;
 use crate::mount::convert::open_options;
 use crate::mount::kernel::{self, Operation, Reply, Request};
 use crate::mount::volume::control::{CACHED_FOR, attr_of, run};
@@ -60,7 +60,7 @@ impl Adapter {
             let outcome = Box::pin(run(User { client: &client, uid }, dir, call)).await;
             match wire::codec::encode(&outcome) {
                 Ok(encoded) => {
-                    *locked(&control.outcome) = encoded.into();
+                    *control.outcome.lock() = encoded.into();
                     reply.ordered(&[]);
                 }
                 Err(error) => {

@@ -65,7 +65,7 @@ impl Adapter {
 
     pub(super) fn write(
         &self,
-        (handle, Caller { uid, thread, .. }): (u64, Caller),
+        (handle, caller): (u64, Caller),
         offset: u64,
         how: kernel::HowToWrite,
         data: &[u8],
@@ -77,7 +77,6 @@ impl Adapter {
             // The kernel's file size may be stale, and no flag marks the first part of a split write.
             true => Position::End { goes_on: may_go_on(how, data.len()) },
         };
-        let drops = how.drops_privileges && self.client.is_privileged(&file);
         // The kernel does not clear capabilities for a direct write.
         let is_direct = how.past_pages || file.options().direct;
         let drops_capabilities = is_direct && self.client.may_have_capabilities(&file);
@@ -87,7 +86,8 @@ impl Adapter {
         let (count, end) = (data.len() as u32, offset + data.len() as u64);
         // Returns what a successful write has to wait for.
         let record = move |file: &File, cached: &Arc<CachedFile>, data: &[u8], result: Result<(), Error>| {
-            result.inspect_err(|_| cached.write_failed(offset..end, how.past_pages.then_some(thread)))?;
+            result
+                .inspect_err(|_| cached.write_failed(offset..end, how.past_pages.then_some(caller.thread)))?;
             let change = match (how.of_pages, how.past_pages) {
                 (true, _) => return Ok(None),
                 (false, true) => Change::Direct { end },
@@ -103,9 +103,8 @@ impl Adapter {
             true => self.client.try_write_pages(&file, offset, data),
             false => self.client.try_write_to(&file, to, data),
         };
-        if !drops
-            && !drops_capabilities
-            && !self.may_miss_privileges(uid, &file)
+        if !drops_capabilities
+            && !self.may_clear_privileges(caller, &file)
             && !syncs
             && !waits_for_update
             && let Some(result) = try_write()
@@ -117,16 +116,12 @@ impl Adapter {
             };
         }
         let data = data.to_vec();
-        self.spawn_change((uid, Some(file.clone())), reply, move |client, reply| async move {
+        self.spawn_change((caller, Some(file.clone())), reply, move |client, reply| async move {
             if how.past_pages {
                 cached.until_updated().await;
             }
             let request = cached.request().await;
-            let dropped = if drops { client.drop_privileges(&file).await } else { Ok(()) };
-            let dropped = match dropped {
-                Ok(()) if drops_capabilities => client.drop_capabilities(&file).await,
-                dropped => dropped,
-            };
+            let dropped = if drops_capabilities { client.drop_capabilities(&file).await } else { Ok(()) };
             let result = match dropped {
                 Ok(()) if how.of_pages => client.write_pages(&file, offset, &data).await,
                 Ok(()) => client.write_to(&file, to, &data).await,
@@ -144,7 +139,7 @@ impl Adapter {
 
     pub(super) fn fallocate(
         &self,
-        (handle, uid): (u64, u32),
+        (handle, caller): (u64, Caller),
         offset: u64,
         len: u64,
         mode: u32,
@@ -163,7 +158,7 @@ impl Adapter {
         } else {
             return reply.error(Errno::OPNOTSUPP);
         };
-        self.spawn_change((uid, Some(file.clone())), reply, move |client, reply| async move {
+        self.spawn_change((caller, Some(file.clone())), reply, move |client, reply| async move {
             let done = client.fallocate(&file, mode, offset, len).await;
             let end = if keep_size || done.is_err() { 0 } else { offset.saturating_add(len) };
             let change = PendingChange::new(cached, Change::Allocate { end });
@@ -195,11 +190,18 @@ impl Adapter {
         });
     }
 
-    pub(super) fn copy_range(&self, uid: u32, from: (u64, u64), to: (u64, u64), len: u64, reply: Reply) {
+    pub(super) fn copy_range(
+        &self,
+        caller: Caller,
+        from: (u64, u64),
+        to: (u64, u64),
+        len: u64,
+        reply: Reply,
+    ) {
         let (from_offset, to_offset) = (from.1, to.1);
         let from = or_bad_handle!(reply, self.files.get(from.0));
         let (to, cached) = or_bad_handle!(reply, self.open_file(to.0));
-        self.spawn_change((uid, Some(to.clone())), reply, move |client, reply| async move {
+        self.spawn_change((caller, Some(to.clone())), reply, move |client, reply| async move {
             let len = len.min(MOST_SHARED_BYTES);
             let copy = client.copy_some((&from, from_offset), (&to, to_offset), len, MOST_COPIED_BYTES);
             let copied = or_reply!(reply, copy.await);

@@ -9,8 +9,8 @@ use wire::id::Ino;
 use super::Adapter;
 use crate::client::guards::Guard;
 use crate::mount::convert::answer_xattr;
-use crate::mount::guards::GUARD;
 use crate::mount::kernel::{Operation, Reply, Request};
+use crate::mount::locks::guards::GUARD;
 
 /// Whether a request changes the filesystem or confirms changes, and the handle that it uses for that.
 fn is_change(operation: &Operation<'_>) -> (bool, Option<u64>) {

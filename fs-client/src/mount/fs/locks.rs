@@ -12,8 +12,8 @@ use crate::client::{Client, File, Lock};
 use crate::error::Error;
 use crate::mount::convert::errno;
 use crate::mount::kernel::{self, Reply};
-use crate::mount::lock_order::LockOrder;
-use crate::mount::{lmdb, sqlite, writers};
+use crate::mount::locks::order::LockOrder;
+use crate::mount::locks::{lmdb, sqlite, writers};
 
 /// Takes a lock for a program. See [`Client::lock`] for `cancelled`.
 async fn take(
@@ -23,10 +23,11 @@ async fn take(
     caller: &LockOrder,
     cancelled: Option<&Notify>,
 ) -> Result<(), Error> {
+    client.take_lock_delegation(file.ino()).await?;
     // A conversion lets other processes in.
     let may_convert = client.may_hold(file.ino(), lock.kind, lock.owner);
     if may_convert {
-        caller.before_release().await?;
+        caller.before_release(file.ino()).await?;
     }
     lmdb::before_lock(client, file, lock, caller).await?;
     client.lock(file, lock, cancelled).await?;
@@ -44,8 +45,7 @@ async fn take(
 
 impl Adapter {
     pub(super) fn lock_order(&self, thread: u32) -> LockOrder {
-        let shared_memory = self.shared_memory.clone();
-        LockOrder { thread, pages: self.pages.clone(), kernel: self.kernel.clone(), shared_memory }
+        LockOrder { thread, ..LockOrder::clone(&self.lock_order) }
     }
 
     /// Whether a lock may come from SQLite, on shared memory that its open has not claimed.
@@ -80,7 +80,7 @@ impl Adapter {
         let Some(mode) = mode else {
             file.may_initialise.store(false, Ordering::Relaxed);
             return self.spawn_nothing(reply, |client| async move {
-                let written = caller.before_release().await;
+                let written = caller.before_release(file.ino()).await;
                 client.unlock(&file, kind, owner, range).await.and(written)
             });
         };
@@ -88,9 +88,8 @@ impl Adapter {
         let is_announced = kind == LockKind::Range && writers::is_announced(&self.client, &file);
         let range = if is_announced { writers::below_announcements(range) } else { range };
         let (reply, cancel) = reply.later_unless_interrupted(&self.interrupts);
-        let client = self.client.clone();
         let checks_claim = self.needs_claim_check(&file, kind);
-        self.client.runtime().spawn(async move {
+        self.spawn(reply, |client, reply| async move {
             if checks_claim && let Err(number) = sqlite::ensure_unclaimed(&client, &file, "lock").await {
                 return reply.error(number);
             }

@@ -10,13 +10,10 @@ use wire::fair::Requester;
 use wire::id::Ino;
 use wire::meta::{Attr, MAX_NAME_BYTES, NewInode};
 
-use super::by_name::ByName;
 use super::changes::{self, WatchHandle};
-use super::convert::{self, errno, name};
+use super::convert::{self, errno};
 use super::dir::DirHandle;
-use super::guards::{ProcessTrees, is_guard_attribute};
 use super::handles::Handles;
-use super::handover_attributes;
 use super::io_limits::{Charge, IoLimits};
 use super::kernel::{
     Delay, Handler, InitOptions, Interrupts, KernelPages, Notifier, Operation, Reply, Request,
@@ -24,17 +21,21 @@ use super::kernel::{
 use super::lent::Lent;
 use super::load::Load;
 use super::lookups::{Caller, Lookups};
-use super::recheck::Recheck;
 use super::root::Root;
-use super::same_call::SameCall;
-use super::sqlite::SharedMemoryFiles;
 use super::tally::{Kind, Meter};
-use super::trash;
 use super::volume::{self, ControlHandle};
 use crate::client::guards::{Scope, inherit};
 use crate::client::{Client, File, Kernel, PageCache, PendingChange, is_virtual};
 use crate::config::{MountConfig, Sharing};
 use crate::error::Error;
+use crate::mount::attributes::handover;
+use crate::mount::attributes::trash;
+use crate::mount::locks::guards::{ProcessTrees, is_guard_attribute};
+use crate::mount::locks::order::LockOrder;
+use crate::mount::locks::sqlite::SharedMemoryFiles;
+use crate::mount::permissions::recheck::Recheck;
+use crate::mount::permissions::same_call::SameCall;
+use crate::mount::permissions::set_id::after_write;
 
 /// Largest request of the kernel, in bytes.
 const MAX_WRITE_BYTES: u32 = 1 << 20;
@@ -59,11 +60,12 @@ pub(crate) struct Adapter {
     pub(super) lent: Arc<Lent>,
     /// The last lookup of each thread, with [`Client::changes`] before it.
     same_call: Arc<SameCall<(Attr, u64)>>,
-    by_name: Arc<ByName>,
     lookups: Arc<Lookups>,
     pub(super) pages: Arc<PageCache>,
     pub(super) kernel: Arc<KernelPages>,
     shared_memory: Arc<SharedMemoryFiles>,
+    /// For no particular thread.
+    lock_order: Arc<LockOrder>,
     pub(super) files: Arc<Handles<File>>,
     pub(super) process_trees: Arc<ProcessTrees>,
     dirs: Handles<DirHandle>,
@@ -72,7 +74,7 @@ pub(crate) struct Adapter {
     /// Becomes true when the mount is about to end. Requests that could wait for ever then fail.
     pub(super) ending: watch::Sender<bool>,
     interrupts: Arc<Interrupts>,
-    pub(super) handovers: handover_attributes::Requests,
+    pub(super) handovers: handover::Requests,
     pub(super) load: Arc<Load>,
     io_limits: Arc<IoLimits>,
 }
@@ -101,7 +103,6 @@ mod control;
 mod data;
 mod flags;
 mod guards;
-mod hiding;
 mod locks;
 mod names;
 mod opening;
@@ -157,6 +158,16 @@ impl Adapter {
         let (pages, lookups) =
             (Arc::new(PageCache::new(client.clone(), kernel.clone())), Arc::<Lookups>::default());
         let lent = Arc::new(Lent::new(client.clone(), root, pages.clone(), kernel.clone(), lookups.clone()));
+        client.lend_to(&lent);
+        let shared_memory = Arc::<SharedMemoryFiles>::default();
+        let lock_order = Arc::new(LockOrder {
+            thread: 0,
+            client: client.clone(),
+            pages: pages.clone(),
+            kernel: kernel.clone(),
+            shared_memory: shared_memory.clone(),
+        });
+        client.follow_mappings(&lock_order, config.takes_delegations(client.sharing()));
         let load = Arc::<Load>::default();
         load.follow_losses(&client);
         Self {
@@ -168,9 +179,9 @@ impl Adapter {
             syncs_writes: config.sync,
             maps_direct: AtomicBool::new(false),
             same_call: Arc::default(),
-            by_name: Arc::default(),
             lookups,
-            shared_memory: Arc::default(),
+            shared_memory,
+            lock_order,
             files: Arc::default(),
             process_trees: Arc::default(),
             dirs: Handles::default(),
@@ -178,7 +189,7 @@ impl Adapter {
             controls: Handles::starting_at(FIRST_CONTROL_HANDLE),
             ending: watch::Sender::new(false),
             interrupts,
-            handovers: handover_attributes::Requests::default(),
+            handovers: handover::Requests::default(),
             load,
             io_limits: Arc::default(),
         }
@@ -217,22 +228,27 @@ impl Adapter {
         wire::eager::start(runtime, Requester::current().scope(inherit(work(self.client.clone(), reply))));
     }
 
-    /// Whether a change by this user may have to clear privileges that the kernel does not know of.
-    fn may_miss_privileges(&self, uid: u32, file: &File) -> bool {
-        uid != 0 && self.client.may_have_privileges(file)
+    /// Whether a change of a file's content by this caller may have to clear privileges.
+    fn may_clear_privileges(&self, caller: Caller, file: &File) -> bool {
+        let known = file.inode.state().view();
+        after_write(caller, &known) != known.mode
+            || (caller.uid != 0 && self.client.may_miss_privileges(file))
     }
 
-    /// Runs a request that changes a file's content. It first clears any privileges of `file` that the kernel may miss.
+    /// Runs a request that changes a file's content. It first clears the privileges of `file`.
     fn spawn_change<F: Future<Output = ()> + Send + 'static>(
         &self,
-        (uid, file): (u32, Option<Arc<File>>),
+        (caller, file): (Caller, Option<Arc<File>>),
         reply: Reply,
         work: impl FnOnce(Client, Reply) -> F + Send + 'static,
     ) {
-        let privileged = file.filter(|file| self.may_miss_privileges(uid, file));
+        let privileged = file.filter(|file| self.may_clear_privileges(caller, file));
         self.spawn(reply, |client, reply| async move {
             if let Some(file) = privileged {
-                or_reply!(reply, Box::pin(client.drop_all_privileges(&file)).await);
+                or_reply!(
+                    reply,
+                    Box::pin(client.drop_privileges(&file, |attr| after_write(caller, attr))).await
+                );
             }
             work(client, reply).await;
         });
@@ -404,32 +420,24 @@ impl Adapter {
                     answer_data(reply, client.readlink(ino).await);
                 });
             }
-            O::Symlink { name: entry, target } => {
-                let entry = or_reply!(reply, name(entry));
+            O::Symlink { name, target } => {
                 let new = new_inode(request, 0o777, 0);
                 let target = Bytes::copy_from_slice(target);
-                self.spawn_entry(
-                    reply,
-                    |client| async move { client.symlink(ino, entry, target, new).await },
-                );
+                self.spawn_made((ino, name), reply, |client, name| async move {
+                    client.symlink(ino, name, target, new).await
+                });
             }
-            O::MkNod { name: entry, mode, rdev, umask } => {
-                let entry = or_reply!(reply, name(entry));
+            O::MkNod { name, mode, rdev, umask } => {
                 let Some(kind) = convert::node_kind(mode) else { return reply.error(Errno::INVAL) };
                 let new = new_inode(request, mode, umask);
-                self.spawn_entry(
-                    reply,
-                    |client| async move { client.mknod(ino, entry, new, kind, rdev).await },
-                );
+                self.spawn_made((ino, name), reply, |client, name| async move {
+                    client.mknod(ino, name, new, kind, rdev).await
+                });
             }
-            O::MkDir { name: entry, mode, umask } => {
-                let entry = or_reply!(reply, name(entry));
-                let (new, lent) = (new_inode(request, mode, umask), self.lent.clone());
-                self.spawn_entry(reply, |client| async move {
-                    client
-                        .mkdir(ino, entry.clone(), new)
-                        .await
-                        .inspect(|attr| _ = lent.place(attr, ino, &entry))
+            O::MkDir { name, mode, umask } => {
+                let new = new_inode(request, mode, umask);
+                self.spawn_made((ino, name), reply, |client, name| async move {
+                    client.mkdir(ino, name, new).await
                 });
             }
             O::Unlink { name } => self.unlink(caller, ino, name, reply),
@@ -440,15 +448,11 @@ impl Adapter {
             O::Link { node, .. } if changes::watched(node).or(volume::controlled(node)).is_some() => {
                 reply.error(Errno::PERM)
             }
-            O::Link { node, name: entry } => {
-                let entry = or_reply!(reply, name(entry));
+            O::Link { node, name } => {
                 let (recheck, pages) = (self.recheck(caller, self.ino(node)), self.pages.clone());
-                self.spawn_entry(reply, |client| async move {
-                    let attr = recheck.link(&client, ino, &entry).await?;
-                    if let Some(change) = pages.show_unchecked(&attr, false) {
-                        change.ready().await;
-                    }
-                    Ok(attr)
+                self.spawn_made((ino, name), reply, |client, name| async move {
+                    let attr = recheck.link(&client, ino, &name).await?;
+                    Ok(pages.show_unchecked(attr, false).await)
                 });
             }
             O::Open { flags } => self.open(ino, flags, reply),
@@ -480,7 +484,7 @@ impl Adapter {
             O::RemoveXattr { name } if is_guard_attribute(name) => {
                 answer_errno(reply, self.process_trees.lift(request.pid))
             }
-            O::GetXattr { name, size } if handover_attributes::is_own(name) => {
+            O::GetXattr { name, size } if handover::is_own(name) => {
                 self.handovers.read_attribute(&self.interrupts, request.uid, name, size, reply)
             }
             O::GetXattr { name, size } if is_guard_attribute(name) => {
@@ -524,11 +528,11 @@ impl Adapter {
             }
             O::SyncFs => self.spawn_nothing(reply, |client| async move { client.sync_mount(uid).await }),
             O::FAllocate { handle, offset, len, mode } => {
-                self.fallocate((handle, request.uid), offset, len, mode, reply)
+                self.fallocate((handle, caller), offset, len, mode, reply)
             }
             O::LSeek { handle, offset, whence } => self.lseek(handle, offset, whence, reply),
             O::CopyRange { from, from_offset, to, to_offset, len } => {
-                self.copy_range(request.uid, (from, from_offset), (to, to_offset), len, reply);
+                self.copy_range(caller, (from, from_offset), (to, to_offset), len, reply);
             }
             O::IoCtl { command, data, out_bytes, .. } => {
                 self.ioctl((ino, caller), command, (data, out_bytes), reply)

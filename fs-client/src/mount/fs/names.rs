@@ -6,18 +6,20 @@ use rustix::fs::RenameFlags;
 use rustix::io::Errno;
 use wire::id::Ino;
 use wire::meta::volume::SNAPSHOTS_NAME;
-use wire::meta::{AttrChanges, FileKind, KernelCheck, Name, RenameMode, TRASH_NAME};
+use wire::meta::{Attr, AttrChanges, FileKind, KernelCheck, Name, RenameMode, TRASH_NAME};
 use wire::status::FsError;
 
-use super::{Adapter, after, snapshots};
-use crate::client::{Client, SnapshotDir, is_virtual, without_privileges};
+use super::{Adapter, snapshots};
+use crate::client::{Client, SnapshotDir, is_virtual};
 use crate::config::Sharing;
 use crate::error::Error;
 use crate::mount::convert::{self, errno, name};
 use crate::mount::kernel::{Listing, Operation, Reply, Request, SetAttr};
-use crate::mount::lent::{AttrReply, ReplyKind};
+use crate::mount::lent::{AttrReply, Effect, ReplyKind};
+use crate::mount::locks::sqlite;
 use crate::mount::lookups::{Caller, PendingLookup};
-use crate::mount::{changes, sqlite, volume};
+use crate::mount::permissions::set_id::after_write;
+use crate::mount::{changes, volume};
 
 const STICKY: u16 = 0o1000;
 
@@ -36,12 +38,14 @@ impl Adapter {
             | O::MkDir { name, .. }
             | O::MkNod { name, .. }
             | O::Symlink { name, .. }
-            | O::Link { name, .. }
-            | O::Unlink { name }
-            | O::RmDir { name } => self.lent.follow_change(caller, &[(dir, name)], false),
+            | O::Link { name, .. } => self.lent.follow_change(caller, &[(dir, name)], Effect::Adds),
+            O::Unlink { name } | O::RmDir { name } => {
+                self.lent.follow_change(caller, &[(dir, name)], Effect::Removes)
+            }
             O::Rename { name, new_parent, new_name, flags } => {
                 let exchanges = RenameFlags::from_bits_retain(flags).contains(RenameFlags::EXCHANGE);
-                self.lent.follow_change(caller, &[(dir, name), (self.ino(new_parent), new_name)], exchanges)
+                let effect = if exchanges { Effect::Exchanges } else { Effect::Moves };
+                self.lent.follow_change(caller, &[(dir, name), (self.ino(new_parent), new_name)], effect)
             }
             _ => caller.1,
         }
@@ -62,6 +66,7 @@ impl Adapter {
     }
 
     pub(super) fn lookup(&self, caller: Caller, parent: Ino, entry: &[u8], reply: Reply) {
+        caller.warn_if_unseen();
         match entry {
             // Asked for by NFS servers that come back with an old handle.
             b".." if parent != self.root.ino => {
@@ -94,11 +99,7 @@ impl Adapter {
         let shared_memory =
             sqlite::is_shared_memory(entry).then(|| (self.shared_memory.clone(), self.files.clone()));
         let entry = or_reply!(reply, name(entry));
-        let by_name = self.by_name.clone();
-        let note = move |ino| {
-            by_name.found(thread, ino);
-            shared_memory.iter().for_each(|(files, open)| files.add(ino, open));
-        };
+        let note = move |ino| shared_memory.iter().for_each(|(files, open)| files.add(ino, open));
         if !is_watch
             && !is_trash
             && !is_snapshots
@@ -118,11 +119,7 @@ impl Adapter {
                 };
             }
             let changes = client.changes();
-            let mut found = client.lookup(parent, entry.clone()).await;
-            if is_snapshots && matches!(found, Err(Error::Fs(FsError::NotFound))) {
-                found = Box::pin(super::hiding::look_up(&client, thread, parent)).await;
-            }
-            let found = match found {
+            let found = match client.look_up_with_snapshots(parent, entry.clone()).await {
                 Ok(attr) if is_virtual(attr.ino) => {
                     return snapshots::reply_entry(&client, reply, parent, attr);
                 }
@@ -130,6 +127,7 @@ impl Adapter {
                 Err(Error::Fs(FsError::NotFound)) => None,
                 Err(error) => {
                     pending.found(None, false);
+                    lent.lookup_failed((parent, &entry));
                     return reply.error(error.errno_of_name());
                 }
             };
@@ -187,23 +185,26 @@ impl Adapter {
         });
     }
 
-    /// Runs a request that may take the last link from the inode of an entry. The kernel may go on using that inode.
-    fn spawn_removal<F>(
+    /// Runs a request that creates an entry, and fails if there is one. Programs use that as a lock.
+    pub(super) fn spawn_made<F>(
         &self,
-        caller: Caller,
-        entry: (Ino, &Name),
+        (dir, entry): (Ino, &[u8]),
         reply: Reply,
-        work: impl FnOnce(Client) -> F,
+        work: impl FnOnce(Client, Name) -> F,
     ) where
-        F: Future<Output = Result<(), Error>> + Send + 'static,
+        F: Future<Output = Result<Attr, Error>> + Send + 'static,
     {
-        let last_found = self.by_name.forget(caller.thread);
-        let removed =
-            self.client.known_name(entry.0, entry.1).map_or(Some(last_found), |found| Some(found?.ino));
+        let entry = or_reply!(reply, name(entry));
         let lent = self.lent.clone();
-        self.spawn_nothing(reply, |client| {
-            let done = work(client);
-            async move { done.await.inspect(|()| removed.into_iter().for_each(|ino| lent.suspect(ino))) }
+        self.spawn_entry(reply, |client| {
+            let seen = client.seen_losses();
+            let made = work(client.clone(), entry.clone());
+            async move {
+                let attr = made.await?;
+                client.secure_entries(dir, &seen).await?;
+                lent.made((dir, &entry), &attr);
+                Ok(attr)
+            }
         });
     }
 
@@ -211,7 +212,7 @@ impl Adapter {
         let is_watch = changes::is_watch(entry);
         let checked = self.kernel_check(caller, (parent, entry), None);
         let entry = or_reply!(reply, name(entry));
-        self.spawn_removal(caller, (parent, &entry.clone()), reply, |client| async move {
+        self.spawn_nothing(reply, |client| async move {
             let done = client.unlink_checked(parent, entry, checked).await;
             if is_watch { changes::refused(done) } else { done }
         });
@@ -220,16 +221,15 @@ impl Adapter {
     pub(super) fn rmdir(&self, caller: Caller, parent: Ino, entry: &[u8], reply: Reply) {
         let checked = self.kernel_check(caller, (parent, entry), None);
         let entry = or_reply!(reply, name(entry));
-        self.spawn_removal(caller, (parent, &entry.clone()), reply, |client| async move {
-            client.rmdir_checked(parent, entry, checked).await
-        });
+        self.spawn_nothing(reply, |client| async move { client.rmdir_checked(parent, entry, checked).await });
     }
 
     pub(super) fn setattr(&self, caller: Caller, ino: Ino, set: SetAttr, reply: Reply) {
         let SetAttr { mode, uid: owner, gid, size, atime, mtime, handle } = set;
         let file = handle.and_then(|handle| self.files.get(handle)).filter(|_| size.is_some());
-        let mut changes = AttrChanges {
-            mode: mode.map(|mode| (mode & 0o7777) as u16),
+        let changes = AttrChanges {
+            // A kernel that 0.4.0 has mounted clears set-ID bits by a mode beside the size.
+            mode: mode.filter(|_| size.is_none()).map(|mode| (mode & 0o7777) as u16),
             uid: owner,
             gid,
             size,
@@ -240,24 +240,25 @@ impl Adapter {
         let cleans_up =
             size.zip(pages.get(ino)).is_some_and(|(size, file)| file.is_cleanup(caller.thread, size));
         let (lent, recheck) = (self.lent.clone(), self.recheck(caller, ino));
-        self.spawn_change((caller.uid, file.clone()), reply, move |client, reply| async move {
-            // A mode beside a size clears the set-ID bits. The size goes with a flush, which could undo a `chmod`.
-            if changes.size.is_some() && changes.mode.take().is_some() {
-                or_reply!(reply, client.drop_bits(file.as_ref(), ino, without_privileges).await);
+        // An empty request precedes a write, which clears the bits itself. Anyone can send one with `chown(-1, -1)`.
+        let may_clear = (size.is_some() && file.is_none()) || changes == AttrChanges::default();
+        let kept = move |attr: &Attr| {
+            if size.is_some() || attr.uid == caller.uid { after_write(caller, attr) } else { attr.mode }
+        };
+        self.spawn_change((caller, file.clone()), reply, move |client, reply| async move {
+            if may_clear {
+                or_reply!(reply, Box::pin(client.drop_bits(None, ino, &kept)).await);
             }
             let done = match (client.sharing(), file) {
                 _ if cleans_up => client.getattr(ino).await,
-                (Sharing::Sole, _) => client.setattr_behind(ino, changes).await,
+                (Sharing::Sole, _) => recheck.set_attr_alone(&client, changes).await,
                 (Sharing::Shared, Some(file)) => client.setattr_through(&file, changes).await,
                 (Sharing::Shared, None) => recheck.set_attr(&client, changes).await,
             };
             let attr = or_reply!(reply, done);
-            let change = pages.show_unchecked(&attr, size.is_some() && !cleans_up);
-            let answer = move || {
-                lent.note(&attr, ReplyKind::Set);
-                reply.attr(Duration::ZERO, &attr);
-            };
-            after(change, answer).await;
+            let attr = pages.show_unchecked(attr, size.is_some() && !cleans_up).await;
+            lent.note(&attr, ReplyKind::Set);
+            reply.attr(Duration::ZERO, &attr);
         });
     }
 
@@ -287,8 +288,12 @@ impl Adapter {
         let (is_watch, checked) = (changes::is_watch(from.1), self.kernel_check(caller, from, Some(to)));
         let entry = or_reply!(reply, name(from.1));
         let new_entry = or_reply!(reply, name(to.1));
-        self.spawn_removal(caller, (new_parent, &new_entry.clone()), reply, |client| async move {
+        self.spawn_nothing(reply, |client| async move {
+            let seen = client.seen_losses();
             let done = client.rename_checked((parent, entry), (new_parent, new_entry), mode, checked).await;
+            if done.is_ok() && mode == RenameMode::NoReplace {
+                client.secure_entries(new_parent, &seen).await?;
+            }
             if is_watch { changes::refused(done) } else { done }
         });
     }

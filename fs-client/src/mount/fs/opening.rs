@@ -19,10 +19,20 @@ use crate::mount::handles::Handles;
 use crate::mount::kernel::{OPEN_DIRECT, OPEN_KEEP_CACHE, OpenFlags, Reply};
 use crate::mount::lent::{Lent, ReplyKind};
 use crate::mount::load::Load;
-use crate::mount::{lmdb, sqlite, writers};
+use crate::mount::locks::{lmdb, sqlite, writers};
 
 /// The flag by which the kernel says that it opens a program for `execve`.
 const FMODE_EXEC: u32 = 0x20;
+
+/// Closes a file that no process gets.
+fn abandon(client: &Client, file: Arc<File>) {
+    let closer = client.clone();
+    client.runtime().spawn(async move {
+        if let Err(error) = closer.release_unheard(file).await {
+            tracing::debug!(%error, "could not close a file whose open has failed");
+        }
+    });
+}
 
 /// What an open needs in order to answer the kernel.
 struct Opener {
@@ -32,6 +42,8 @@ struct Opener {
     lent: Arc<Lent>,
     load: Arc<Load>,
     policy: CachePolicy,
+    /// The handle is for reading an existing file, and not for executing it.
+    is_for_reading: bool,
 }
 
 impl Opener {
@@ -41,11 +53,13 @@ impl Opener {
         let mut flags = self.policy.open_flags(file.options());
         let may_keep = !is_mappable_for_writing && !file.options().direct;
         let is_kept = self.pages.opened(&file.inode, file.token, may_keep);
+        // Each of the other machine's writes would cost a correction of the pages and the size.
+        let is_written_elsewhere = || self.is_for_reading && self.client.is_written_elsewhere(&file);
         if is_mappable_for_writing {
             file.hash_pages();
         } else if is_kept {
             flags |= OPEN_KEEP_CACHE;
-        } else if can_map_direct && self.client.make_stream(&file) {
+        } else if can_map_direct && (self.client.make_stream(&file) || is_written_elsewhere()) {
             flags = OPEN_DIRECT;
         }
         let ino = file.ino();
@@ -80,22 +94,15 @@ impl Opener {
 
     fn unregister(&self, handle: u64) {
         self.load.closed(handle);
-        self.abandon(self.files.remove(handle).inspect(|file| self.pages.closed(file.ino(), false)));
-    }
-
-    /// Closes a file that no process gets.
-    fn abandon(&self, file: Option<Arc<File>>) {
-        let (Some(file), client) = (file, self.client.clone()) else { return };
-        self.client.runtime().spawn(async move {
-            if let Err(error) = client.release_unheard(file).await {
-                tracing::debug!(%error, "could not close a file whose open was interrupted");
-            }
-        });
+        if let Some(file) = self.files.remove(handle) {
+            self.pages.closed(file.ino(), false);
+            abandon(&self.client, file);
+        }
     }
 
     /// See [`sqlite::claim`]. A file that is refused is closed.
     async fn claim(&self, file: &Arc<File>) -> Result<(), Errno> {
-        Box::pin(sqlite::claim(&self.client, file)).await.inspect_err(|_| self.abandon(Some(file.clone())))
+        Box::pin(sqlite::claim(&self.client, file)).await.inspect_err(|_| abandon(&self.client, file.clone()))
     }
 }
 
@@ -111,6 +118,7 @@ impl Adapter {
                 can_map_direct: self.maps_direct.load(Ordering::Relaxed),
                 is_mappable_for_writing: OFlags::from_bits_retain(flags) & OFlags::RWMODE == OFlags::RDWR,
             },
+            is_for_reading: flags & ((OFlags::RWMODE | OFlags::CREATE).bits() | FMODE_EXEC) == 0,
         }
     }
 
@@ -131,7 +139,7 @@ impl Adapter {
                 return reply.error(number);
             }
             if may_be_marked && let Err(number) = Box::pin(lmdb::ensure_unmarked(&client, &file)).await {
-                opener.abandon(Some(file));
+                abandon(&client, file);
                 return reply.error(number);
             }
             if options.write && !client.has_no_xattrs(ino) {
@@ -155,8 +163,15 @@ impl Adapter {
             Err(Error::Fs(FsError::Exists)) if !exclusive => Err(FsError::Stale.into()),
             made => made,
         };
+        let lent = self.lent.clone();
         self.spawn_created((flags, is_claimed), reply, |client| async move {
-            let created = looked_at(client.create(parent, entry, new, true, options).await)?;
+            let seen = client.seen_losses();
+            let created = looked_at(client.create(parent, entry.clone(), new, true, options).await)?;
+            if exclusive && let Err(error) = client.secure_entries(parent, &seen).await {
+                abandon(&client, created.file);
+                return Err(error);
+            }
+            lent.made((parent, &entry), &created.attr);
             if may_be_asked && options.write {
                 Box::pin(writers::announce_on_request(&client, &created.file, parent)).await;
             }
@@ -190,6 +205,8 @@ impl Adapter {
         let file = or_bad_handle!(reply, self.files.remove(handle));
         self.load.closed(handle);
         self.pages.closed(file.ino(), true);
+        let links = file.inode.state().latest.nlink;
+        self.lent.closed(file.ino(), links);
         if self.client.try_release(&file) {
             return reply.ok();
         }
@@ -208,7 +225,7 @@ impl Adapter {
         }
         self.spawn_nothing(reply, |client| async move {
             let stored = match holder {
-                Some(holder) => Box::pin(holder.before_release()).await,
+                Some(holder) => Box::pin(holder.before_release(file.ino())).await,
                 None => Ok(()),
             };
             let flushed = if written { client.flush(&file).await } else { Ok(()) };

@@ -17,17 +17,16 @@ use wire::meta::{Attr, FileKind};
 
 use super::Adapter;
 use crate::client::{Kernel, blank_attr};
-use crate::mount::kernel::{self, Operation, Reply, Request};
+use crate::mount::convert::{self, errno};
+use crate::mount::kernel::{self, Operation, PRIVATE_NODE, Reply, Request};
 use crate::mount::lent::parked;
 use crate::mount::root::{BOUND_NAME, CONNECTION_NODE};
 
-/// The directory's node id. No inode and no watch has it.
-const NODE: u64 = u64::MAX >> 1;
 const CACHED_FOR: Duration = Duration::from_secs(365 * 24 * 3600);
 
 fn directory() -> Attr {
     let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-    Attr { kind: FileKind::Directory, mode: 0o100, nlink: 2, uid, gid, ..blank_attr(Ino(NODE)) }
+    Attr { kind: FileKind::Directory, mode: 0o100, nlink: 2, uid, gid, ..blank_attr(Ino(PRIVATE_NODE)) }
 }
 
 impl Adapter {
@@ -39,7 +38,7 @@ impl Adapter {
             Operation::RemoveXattr { .. } => true,
             _ => false,
         };
-        request.node == NODE
+        request.node == PRIVATE_NODE
             || self.is_above_root(request.node)
             || (may_be_own && self.kernel.is_own_thread(request.pid))
     }
@@ -63,7 +62,7 @@ impl Adapter {
             // The thread has opened a file handle, and the kernel does not have its inode.
             Operation::Lookup { name: b"." } => reply.error(Errno::NOENT),
             Operation::Lookup { .. } if request.node == self.root.node() => {
-                reply.entry(NODE, CACHED_FOR, CACHED_FOR, &directory())
+                reply.entry(PRIVATE_NODE, CACHED_FOR, CACHED_FOR, &directory())
             }
             Operation::Lookup { name } if let Some(dir) = parked(name) => {
                 // The kernel has the directory's attributes, and is to ignore these.
@@ -72,9 +71,10 @@ impl Adapter {
                 reply.entry(dir.0, Duration::ZERO, Duration::ZERO, &Attr { ino: dir, ..directory() });
             }
             Operation::Lookup { name } => {
-                let ino = Ino(String::from_utf8_lossy(name).parse().unwrap_or(NODE));
+                let ino = Ino(String::from_utf8_lossy(name).parse().unwrap_or(PRIVATE_NODE));
                 let Some(file) = self.pages.get(ino) else { return reply.error(Errno::NOENT) };
                 self.lent.count_lookup(ino);
+                self.lent.link(ino, Ino(PRIVATE_NODE), &or_reply!(reply, convert::name(name)));
                 reply.entry(ino.0, Duration::ZERO, Duration::ZERO, &file.void_lookup());
             }
             // `removexattr` holds the file's lock, and keeps it until an update of the size has ended.

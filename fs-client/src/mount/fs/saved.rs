@@ -6,17 +6,17 @@ use serde::{Deserialize, Serialize};
 use wire::id::Ino;
 use wire::meta::Attr;
 use wire::meta::load::IoCounts;
-use wire::version::LOAD;
+use wire::version::REMOVAL_NEWS;
 
 use super::Adapter;
 use crate::client::{Client, Contact, Frozen, InUse, SavedClient, is_virtual};
 use crate::config::MountConfig;
 use crate::mount::changes::{self, SavedWatch, WatchHandle};
 use crate::mount::dir::{DirHandle, SavedDir};
-use crate::mount::guards::{self, SavedTrees};
 use crate::mount::handles::SavedHandles;
 use crate::mount::kernel::{Notifier, Operation, Request};
 use crate::mount::load::Task;
+use crate::mount::locks::guards::{self, SavedTrees};
 use crate::mount::root::Root;
 use crate::mount::volume::{ControlHandle, SavedControl};
 use crate::saved::{Attachments, HandoverError, Span, entry};
@@ -30,20 +30,19 @@ pub(in crate::mount) struct SavedAdapter {
     files: SavedHandles<usize>,
     dirs: SavedHandles<SavedDir>,
     watches: SavedHandles<SavedWatch>,
-    /// A predecessor without snapshots has none.
-    #[serde(default)]
-    controls: Option<SavedHandles<SavedControl>>,
+    controls: SavedHandles<SavedControl>,
     process_trees: SavedTrees,
+    /// This and the next are empty lists, which 0.4.0 requires.
     by_name: Vec<(u32, Ino)>,
-    /// The attributes of removed directories. Only 0.3.0 reads them, and its successors send an empty list.
     removed: Span,
     shared_memory: Vec<Ino>,
-    /// It is empty while a mount can still go back to 0.3.0.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     held: Vec<Ino>,
-    /// It is empty while a mount can still go back to 0.3.0.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     job_totals: Vec<(Task, IoCounts)>,
+    /// Absent as long as the successor can be of 0.4.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    places: Option<Span>,
 }
 
 /// See [`Handler::is_open_ended`](crate::mount::kernel::Handler::is_open_ended).
@@ -74,7 +73,6 @@ impl Adapter {
             watches,
             controls,
             process_trees,
-            by_name,
             shared_memory,
             load,
             // Its loans have ended, and its holds have not.
@@ -94,6 +92,7 @@ impl Adapter {
             same_call: _,
             pages: _,
             kernel: _,
+            lock_order: _,
         } = self;
         let (process_trees, guards) = process_trees.save(attachments)?;
         let mut in_use = InUse { files: Vec::new(), guards };
@@ -101,19 +100,21 @@ impl Adapter {
             in_use.files.push(file.clone());
             in_use.files.len() - 1
         });
+        let has_places = self.client.map().version() >= REMOVAL_NEWS;
         Ok(SavedAdapter {
             client: client.save(&in_use, attachments)?,
             root: *root,
             files,
             dirs: dirs.save(|dir| dir.save()),
             watches: watches.save(|watch| watch.save(attachments)),
-            controls: Some(controls.save(|control| control.save(attachments))),
+            controls: controls.save(|control| control.save(attachments)),
             process_trees,
-            by_name: by_name.save(),
+            by_name: Vec::new(),
             removed: attachments.encode(&Vec::<Attr>::new())?,
             shared_memory: shared_memory.save(),
-            held: lent.held.save(),
-            job_totals: if self.client.map().version() >= LOAD { load.save() } else { Vec::new() },
+            held: lent.held.all(),
+            job_totals: load.save(),
+            places: has_places.then(|| attachments.encode(&lent.save_places())).transpose()?,
         })
     }
 
@@ -131,15 +132,18 @@ impl Adapter {
             watches,
             controls,
             process_trees,
-            by_name,
+            by_name: _,
             removed: _,
             shared_memory,
             held,
             job_totals,
+            places,
         } = saved;
         let (client, in_use) = Client::restore(contact, client, attachments, deadline).await?;
         let adapter = Adapter::new(client.clone(), root, config);
-        adapter.lent.inherit();
+        adapter
+            .lent
+            .inherit(places.map(|places| attachments.decode(places)).transpose()?.unwrap_or_default());
         adapter.lent.held.hold(held);
         adapter.load.restore(job_totals);
         adapter.files.restore(files, |index| entry(&in_use.files, index).cloned())?;
@@ -152,13 +156,10 @@ impl Adapter {
             .for_each(|file| adapter.pages.adopt(&file.inode));
         adapter.dirs.restore(dirs, |dir| Ok(Arc::new(DirHandle::restore(&client, &dir))))?;
         adapter.watches.restore(watches, |watch| WatchHandle::restore(&watch, attachments).map(Arc::new))?;
-        if let Some(controls) = controls {
-            adapter
-                .controls
-                .restore(controls, |control| ControlHandle::restore(&control, attachments).map(Arc::new))?;
-        }
+        adapter
+            .controls
+            .restore(controls, |control| ControlHandle::restore(&control, attachments).map(Arc::new))?;
         adapter.process_trees.restore(process_trees, &in_use.guards, attachments)?;
-        by_name.into_iter().for_each(|(thread, ino)| adapter.by_name.found(thread, ino));
         shared_memory.into_iter().for_each(|ino| adapter.shared_memory.add(ino, &adapter.files));
         Ok(adapter)
     }

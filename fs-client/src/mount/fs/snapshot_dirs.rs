@@ -6,7 +6,7 @@
 //! 2. A mount of a directory in a volume shows only what was then at or below that directory (`tests`:
 //!    `mount_of_a_subdirectory_shows_only_its_own_past`).
 //! 3. Below a volume's root, only the name of a job takes a snapshot, and no call deletes one (`tests`:
-//!    `stored_entry_hides_the_snapshots`).
+//!    `the_name_is_reserved_until_a_volume_frees_it`).
 
 use futures_util::future::try_join_all;
 use rustix::io::Errno;
@@ -21,7 +21,7 @@ use crate::error::Error;
 use crate::mount::convert::{errno, name};
 use crate::mount::kernel::{Listing, Operation, Reply, Request};
 use crate::mount::lookups::Caller;
-use crate::mount::recheck::may_search;
+use crate::mount::permissions::recheck::may_search;
 use crate::mount::volume::{JOB_PREFIX, User};
 
 /// A caller on a mount.
@@ -175,6 +175,20 @@ impl Adapter {
                 Ok(()) => visitor.reply_lookup(&client, dir, entry, reply).await,
                 Err(error) => reply.error(error.errno()),
             }
+        });
+    }
+
+    /// Makes way for a stored entry with the name of a snapshot directory. A volume's root can have none.
+    pub(super) fn free_name(&self, uid: u32, dir: SnapshotDir, reply: Reply) {
+        self.spawn(reply, |client, reply| async move {
+            let volume = or_reply!(reply, client.listed_volume(dir).await);
+            if volume == dir.live {
+                return reply.error(Errno::ROFS);
+            }
+            answer_errno(
+                reply,
+                User { client: &client, uid }.free_name(volume).await.map_err(|error| error.errno()),
+            );
         });
     }
 

@@ -117,6 +117,7 @@ impl Adapter {
             (O::RmDir { name }, Some(dir)) if dir.style == Style::Names => {
                 self.delete_snapshot(request.uid, dir, name, reply)
             }
+            (O::RemoveXattr { name: MARKER }, Some(dir)) => self.free_name(request.uid, dir, reply),
             (O::Rename { new_parent, .. }, _) if !is_virtual(self.ino(new_parent)) => {
                 reply.error(Errno::XDEV)
             }

@@ -11,7 +11,6 @@ use wire::meta::ACL_ACCESS;
 
 use super::Adapter;
 use crate::error::Error;
-use crate::locked;
 use crate::mount::changes::{Polled, Source, WatchHandle, attr_of};
 use crate::mount::convert::errno;
 use crate::mount::kernel::{self, Operation, Reply, Request};
@@ -25,11 +24,11 @@ const LOOK: Duration = Duration::from_secs(1);
 /// Waits for more events. If the namespace is unreachable, it pauses and returns without any.
 async fn fetch(source: &Source, watch: &WatchHandle) -> Result<(), Error> {
     let after = watch.after();
-    let wait = locked(&watch.polls).begin();
+    let wait = watch.polls.lock().begin();
     match source.events(watch.dir, Some(after), wait).await {
         Ok(told) => {
             if told.changes.is_empty() {
-                locked(&watch.polls).was_quiet(wait);
+                watch.polls.lock().was_quiet(wait);
             }
             watch.absorb(after, &told);
             Ok(())

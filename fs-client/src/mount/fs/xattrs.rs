@@ -14,13 +14,11 @@ use super::Adapter;
 use super::snapshots::hides_privileges;
 use crate::client::CAPABILITIES;
 use crate::error::Error;
+use crate::mount::attributes::{locks, quotas, rollbacks, settings, trash, version};
 use crate::mount::convert::answer_xattr;
 use crate::mount::kernel::Reply;
 use crate::mount::load::task_to_sync;
 use crate::mount::lookups::Caller;
-use crate::mount::{
-    lock_attributes, quota_attributes, rollback_attribute, settings_attribute, trash, version_attribute,
-};
 
 /// Reading this attribute flushes the whole mount. It stands in for `syncfs`, which the kernel does not pass on.
 pub const SYNC_XATTR: &str = "trusted.brickyard.sync";
@@ -63,13 +61,13 @@ impl Adapter {
         if is_foreign(attribute) {
             return reply.error(Errno::OPNOTSUPP);
         }
-        if lock_attributes::is_own(attribute) {
+        if locks::is_own(attribute) {
             let (attribute, value, uid) = (attribute.to_vec(), value.to_vec(), caller.uid);
             return self.spawn_nothing(reply, |client| async move {
-                if quota_attributes::is_one(&attribute) {
-                    return quota_attributes::set(&client, ino, &attribute, &value, uid).await;
+                if quotas::is_one(&attribute) {
+                    return quotas::set(&client, ino, &attribute, &value, uid).await;
                 }
-                lock_attributes::set(&client, ino, &attribute, &value, uid).await
+                locks::set(&client, ino, &attribute, &value, uid).await
             });
         }
         let flags = XattrFlags::from_bits_retain(flags);
@@ -97,10 +95,10 @@ impl Adapter {
         self.spawn_nothing(reply, |client| async move {
             let found = if trash::is_own(&attribute) {
                 trash::get(&client, ino, &attribute, uid).await
-            } else if quota_attributes::is_one(&attribute) {
-                quota_attributes::get(&client, ino, &attribute, uid).await
-            } else if lock_attributes::is_own(&attribute) {
-                lock_attributes::get(&client, ino, &attribute, thread).await
+            } else if quotas::is_one(&attribute) {
+                quotas::get(&client, ino, &attribute, uid).await
+            } else if locks::is_own(&attribute) {
+                locks::get(&client, ino, &attribute, thread).await
             } else {
                 client.getxattr(ino, Bytes::from(attribute)).await
             };
@@ -138,24 +136,24 @@ impl Adapter {
         if is_foreign(attribute) {
             return reply.error(Errno::OPNOTSUPP);
         }
-        if attribute == rollback_attribute::NAME {
-            return answer_xattr(reply, size, Ok(rollback_attribute::get(&self.client)));
+        if attribute == rollbacks::NAME {
+            return answer_xattr(reply, size, Ok(rollbacks::get(&self.client)));
         }
-        if attribute == version_attribute::NAME {
-            return answer_xattr(reply, size, Ok(version_attribute::get(&self.client)));
+        if attribute == version::NAME {
+            return answer_xattr(reply, size, Ok(version::get(&self.client)));
         }
-        if let Some(number) = attribute.strip_prefix(settings_attribute::PREFIX) {
+        if let Some(number) = attribute.strip_prefix(settings::PREFIX) {
             let number = number.to_vec();
             return self.spawn(reply, |client, reply| async move {
-                answer_xattr(reply, size, settings_attribute::get(&client, &number, uid).await);
+                answer_xattr(reply, size, settings::get(&client, &number, uid).await);
             });
         }
-        if lock_attributes::is_own(attribute) {
+        if locks::is_own(attribute) {
             let attribute = attribute.to_vec();
             return self.spawn(reply, |client, reply| async move {
-                let value = match quota_attributes::is_one(&attribute) {
-                    true => quota_attributes::get(&client, ino, &attribute, uid).await,
-                    false => lock_attributes::get(&client, ino, &attribute, thread).await,
+                let value = match quotas::is_one(&attribute) {
+                    true => quotas::get(&client, ino, &attribute, uid).await,
+                    false => locks::get(&client, ino, &attribute, thread).await,
                 };
                 answer_xattr(reply, size, value);
             });

@@ -87,12 +87,12 @@ mod tests {
 
     use super::*;
 
-    /// 0.3.0 refuses a field that it lacks, and a mount goes back to it until the finalization.
+    /// 0.4.0 refuses a field that it lacks, and a mount goes back to it until the finalization.
     #[test]
-    fn format_1_has_exactly_the_fields_of_0_3_0() {
-        let released = include_str!("../../../../tests/released/0.3.0/handover.json");
+    fn format_1_has_exactly_the_fields_of_0_4_0() {
+        let released = include_str!("../../../../tests/released/0.4.0/handover.json");
         let mut released: Value = serde_json::from_str(released).unwrap();
-        // The recorded mount had none of these. They have the form that 0.3.0's source gives them.
+        // The recorded mount had none of these. They have the form that 0.4.0's source gives them.
         for (part, value) in [
             (
                 "client/files/inodes/0/failures",

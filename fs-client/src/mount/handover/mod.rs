@@ -20,5 +20,5 @@ mod successor;
 pub use messages::Origin;
 pub use successor::{Predecessor, Successor};
 
-pub use super::handover_attributes::{Report, inspect, request};
+pub use crate::mount::attributes::handover::{Report, inspect, request};
 pub use crate::saved::HandoverError;

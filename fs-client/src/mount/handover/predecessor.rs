@@ -70,13 +70,17 @@ impl Mount {
         self.introduce(&channel, origin)?;
         // A successor would not know what to invalidate.
         let loans_end = self.adapter.lent.suspend().map_or_else(Instant::now, Instant::from);
-        let flushed = runtime.block_on(self.client.flush_until((Instant::now() + FLUSH_LIMIT).into()));
-        flushed.inspect_err(|_| self.adapter.lent.resume())?;
-        std::thread::sleep(loans_end.saturating_duration_since(Instant::now()));
-        self.pause_and_commit(&channel, request, descriptors).inspect_err(|_| {
+        let resume = |_: &HandoverError| {
             self.adapter.lent.resume();
-            self.server.resume(runtime);
-        })?;
+            self.client.resume_lock_delegations();
+        };
+        let until = (Instant::now() + FLUSH_LIMIT).into();
+        runtime.block_on(self.client.suspend_lock_delegations(until)).inspect_err(resume)?;
+        runtime.block_on(self.client.flush_until(until)).inspect_err(resume)?;
+        std::thread::sleep(loans_end.saturating_duration_since(Instant::now()));
+        self.pause_and_commit(&channel, request, descriptors)
+            .inspect_err(resume)
+            .inspect_err(|_| self.server.resume(runtime))?;
         self.is_handed_over.store(true, Ordering::Relaxed);
         self.adapter.handovers.pass_on();
         // The end of this process closes the socket, and the successor waits for that.

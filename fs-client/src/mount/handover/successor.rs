@@ -13,7 +13,7 @@ use wire::net::Net;
 use super::channel::{Channel, Deadline};
 use super::messages::{Answer, FORMAT, Go, Offer, Origin, PAUSE_LIMIT, START_LIMIT, State};
 use crate::client::{Client, Contact};
-use crate::config::{ClientConfig, ClientSettings, MountConfig, MountSettings};
+use crate::config::{ClientConfig, MountConfig};
 use crate::mount::Mount;
 use crate::mount::check::MountPoint;
 use crate::mount::fs::Adapter;
@@ -89,22 +89,6 @@ impl Predecessor {
         net: Net,
         config: &MountConfig,
     ) -> Result<Successor, HandoverError> {
-        self.prepare_with(client.into(), net, &config.clone().into())
-    }
-
-    /// As [`Predecessor::prepare`], with all settings.
-    ///
-    /// # Errors
-    /// As [`Predecessor::prepare`].
-    pub fn prepare_with(
-        &self,
-        client: ClientSettings,
-        net: Net,
-        mount: &MountSettings,
-    ) -> Result<Successor, HandoverError> {
-        let ClientSettings { config: client } = client;
-        // The kernel has the contexts already.
-        let MountSettings { config, contexts: _ } = mount;
         if client.client != self.offer.client {
             return Err(HandoverError::Incompatible("the credential file now has another identity"));
         }

@@ -84,8 +84,6 @@ pub(in crate::mount) const WRITE_OF_PAGES: u32 = 1 << 0;
 pub(in crate::mount) const WRITE_SAYS_OWNER: u32 = 1 << 1;
 /// The read names a lock owner, as every direct read does.
 pub(in crate::mount) const READ_SAYS_OWNER: u32 = 1 << 1;
-/// The direct write must clear the set-user-ID bit.
-pub(in crate::mount) const WRITE_DROPS_PRIVILEGES: u32 = 1 << 2;
 /// Setting the ACL must clear the set-group-ID bit.
 pub(in crate::mount) const SETXATTR_DROPS_GROUP_ID: u32 = 1;
 

@@ -66,10 +66,11 @@ pub(in crate::mount) struct InitOptions {
 
 impl InitOptions {
     pub(super) fn flags(self) -> InitFlags {
-        // Without ATOMIC_O_TRUNC the kernel truncates in a request of its own, and clears the set-user-ID bit
-        // as on other filesystems. Without HANDLE_KILLPRIV_V2 it asks for a file's capabilities before each write, and
-        // the mount can hold the write back there.
+        // Without ATOMIC_O_TRUNC the kernel truncates in a request of its own. Without HANDLE_KILLPRIV_V2 it asks for a
+        // file's capabilities before each write, and the mount can hold the write back there.
         let mut flags = InitFlags::FUSE_ASYNC_READ
+            // The kernel would clear set-ID bits by sending a whole mode, which can undo another machine's `chmod`.
+            | InitFlags::FUSE_HANDLE_KILLPRIV
             // The kernel then asks for the attributes before each read.
             | InitFlags::FUSE_AUTO_INVAL_DATA
             | InitFlags::FUSE_EXPORT_SUPPORT

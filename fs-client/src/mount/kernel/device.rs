@@ -7,6 +7,7 @@ use std::os::unix::thread::JoinHandleExt;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use rustix::ioctl::{Getter, Opcode, Setter, ioctl, opcode};
@@ -51,6 +52,13 @@ pub(in crate::mount) fn volume_call(
 ) -> Result<(), Errno> {
     // SAFETY: the kernel reads as many bytes as the opcode says, and `Setter` points it to an array of that size.
     unsafe { ioctl(control, Setter::<VOLUME_CALL, [u8; abi::VOLUME_CALL_BYTES]>::new(call)) }
+}
+
+/// Whether a process, a process group or a session has this number. `file` is any descriptor that raises no `SIGIO`.
+pub(in crate::mount) fn is_pid_in_use(file: impl AsFd, pid: u32) -> bool {
+    // SAFETY: the call takes no pointers.
+    let outcome = unsafe { libc::fcntl(file.as_fd().as_raw_fd(), libc::F_SETOWN, pid.cast_signed()) };
+    outcome == 0 || io::Error::last_os_error().raw_os_error() != Some(libc::ESRCH)
 }
 
 /// Opens `/dev/fuse`.
@@ -181,6 +189,12 @@ impl Device {
         close(ours, ours).map(|()| clone)
     }
 
+    /// Whether the connection is closed. The kernel then rejects each notification as invalid.
+    pub(super) fn has_ended(&self) -> bool {
+        let mut polled = [PollFd::new(&self.fd, PollFlags::empty())];
+        poll(&mut polled, Some(&Timespec::default())).is_ok() && polled[0].revents().contains(PollFlags::ERR)
+    }
+
     /// Waits for a request.
     ///
     /// # Errors
@@ -200,6 +214,7 @@ impl Device {
             Ok(_) => true,
             // The request was withdrawn, or the mount has ended.
             Err(Errno::NOENT | Errno::NODEV | Errno::CONNABORTED | Errno::PERM) => false,
+            Err(_) if self.has_ended() => false,
             Err(error) => {
                 tracing::warn!(%error, "the kernel rejected a reply");
                 false

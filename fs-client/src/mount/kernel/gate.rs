@@ -5,10 +5,9 @@
 //!    (`a_notification_and_the_seal_exclude_each_other`). Such a wait may need a request that the gate holds.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
-use crate::locked;
+use parking_lot::{Condvar, Mutex, MutexGuard, RwLock, RwLockReadGuard};
 
 /// A request that was read, and is not being handled.
 #[derive(Debug, Clone)]
@@ -67,57 +66,58 @@ pub(super) struct Invalidation<'a>(&'a Gate);
 
 impl Drop for Invalidation<'_> {
     fn drop(&mut self) {
-        locked(&self.0.state).invalidations -= 1;
+        self.0.state.lock().invalidations -= 1;
     }
 }
 
 impl Gate {
     fn wait_while<'a>(
         &self,
-        state: MutexGuard<'a, State>,
+        mut state: MutexGuard<'a, State>,
         condition: impl FnMut(&mut State) -> bool,
     ) -> MutexGuard<'a, State> {
-        self.changed.wait_while(state, condition).unwrap_or_else(PoisonError::into_inner)
+        self.changed.wait_while(&mut state, condition);
+        state
     }
 
     /// Whether requests are to be queued. That does not change while the result lives.
     pub(super) fn is_holding(&self) -> RwLockReadGuard<'_, bool> {
-        self.is_holding.read().unwrap_or_else(PoisonError::into_inner)
+        self.is_holding.read()
     }
 
     /// Rule 1.
     pub(super) fn hold(&self) {
-        *self.is_holding.write().unwrap_or_else(PoisonError::into_inner) = true;
+        *self.is_holding.write() = true;
     }
 
     /// Ends the hold and the seal. The queue and the parked readers stay as they are.
     pub(super) fn open(&self) {
-        *self.is_holding.write().unwrap_or_else(PoisonError::into_inner) = false;
-        locked(&self.state).is_sealed = false;
+        *self.is_holding.write() = false;
+        self.state.lock().is_sealed = false;
         self.changed.notify_all();
     }
 
     pub(super) fn queue(&self, request: Held) {
-        locked(&self.state).held.push(request);
+        self.state.lock().held.push(request);
     }
 
     /// Takes some requests out of the queue.
     pub(super) fn take(&self, mut which: impl FnMut(&Held) -> bool) -> Vec<Held> {
-        locked(&self.state).held.extract_if(.., |held| which(held)).collect()
+        self.state.lock().held.extract_if(.., |held| which(held)).collect()
     }
 
     pub(super) fn queued(&self) -> Vec<Held> {
-        locked(&self.state).held.clone()
+        self.state.lock().held.clone()
     }
 
     /// Counts a notification. It blocks while the gate is sealed.
     pub(super) fn invalidation(&self) -> Invalidation<'_> {
-        self.wait_while(locked(&self.state), |state| state.is_sealed).invalidations += 1;
+        self.wait_while(self.state.lock(), |state| state.is_sealed).invalidations += 1;
         Invalidation(self)
     }
 
     pub(super) fn is_invalidating(&self) -> bool {
-        locked(&self.state).invalidations > 0
+        self.state.lock().invalidations > 0
     }
 
     /// Whether a handover, a notification or an own call may be waiting for a delayed request.
@@ -128,23 +128,23 @@ impl Gate {
 
     /// Rule 2. Returns whether the gate is sealed.
     pub(super) fn seal(&self) -> bool {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         state.is_sealed = state.invalidations == 0;
         state.is_sealed
     }
 
     /// Counts a reader that is about to start.
     pub(super) fn add_reader(&self) {
-        locked(&self.state).readers += 1;
+        self.state.lock().readers += 1;
     }
 
     pub(super) fn remove_reader(&self) {
-        locked(&self.state).readers -= 1;
+        self.state.lock().readers -= 1;
         self.changed.notify_all();
     }
 
     pub(super) fn set_parking(&self, is_parking: bool) {
-        let _state = locked(&self.state);
+        let _state = self.state.lock();
         self.is_parking.store(is_parking, Ordering::Release);
         self.changed.notify_all();
     }
@@ -153,14 +153,15 @@ impl Gate {
     pub(super) fn park_if_asked(&self) {
         if self.is_parking.load(Ordering::Acquire) {
             self.remove_reader();
-            self.wait_while(locked(&self.state), |_| self.is_parking.load(Ordering::Acquire)).readers += 1;
+            self.wait_while(self.state.lock(), |_| self.is_parking.load(Ordering::Acquire)).readers += 1;
         }
     }
 
     /// Returns whether all readers have parked within this time.
     pub(super) fn are_parked_within(&self, time: Duration) -> bool {
-        let waited = self.changed.wait_timeout_while(locked(&self.state), time, |state| state.readers > 0);
-        waited.unwrap_or_else(PoisonError::into_inner).0.readers == 0
+        let mut state = self.state.lock();
+        self.changed.wait_while_for(&mut state, |state| state.readers > 0, time);
+        state.readers == 0
     }
 }
 

@@ -9,20 +9,25 @@
 //! 2. An interruption may come before its request is known here (`an_interruption_may_come_first`).
 //! 3. A wait that only a handover has interrupted gets no reply, and returns to the queue
 //!    (`a_recalled_wait_is_queued_unless_it_was_signalled`).
+//! 4. The mount cannot poll a process outside its PID namespace. Any signal ends such a wait after a while, if the request
+//!    changes nothing (`a_signal_ends_the_long_wait_of_an_unseen_reader`).
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use rustix::io::Errno;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use super::reply::PendingRequest;
-use crate::locked;
 use crate::mount::process;
 
 /// The pause between two polls of the signalled processes.
 const PAUSE: Duration = Duration::from_millis(50);
+/// A request that takes so long is waiting for an outage (rule 4).
+const UNSEEN_WAITS_FOR: Duration = Duration::from_secs(5);
 /// The number of parts of the table, each with its own lock.
 const SHARDS: usize = 32;
 /// The limit on each part's remembered interrupts for unknown requests. Most are for requests that were already answered.
@@ -50,7 +55,7 @@ struct Waiting {
     /// The thread that waits.
     pid: u32,
     asked: Arc<PendingRequest>,
-    signalled: bool,
+    signalled: Option<Instant>,
     /// Set if any signal cancels the operation, which then sends the reply itself.
     cancel: Option<Arc<Notify>>,
     /// The request's bytes, if a handover may interrupt and repeat it.
@@ -61,7 +66,7 @@ struct Waiting {
 
 impl Waiting {
     fn signal(&mut self) {
-        self.signalled = true;
+        self.signalled.get_or_insert_with(Instant::now);
         if let Some(cancel) = &self.cancel {
             cancel.notify_one();
         }
@@ -71,12 +76,12 @@ impl Waiting {
 impl Interrupts {
     /// The part of the table for a request. The kernel counts requests in steps of two.
     fn shard(&self, unique: u64) -> MutexGuard<'_, State> {
-        locked(&self.shards[(unique / 2) as usize % SHARDS])
+        self.shards[(unique / 2) as usize % SHARDS].lock()
     }
 
     /// Locks the parts one after the other.
     fn shards(&self) -> impl Iterator<Item = MutexGuard<'_, State>> {
-        self.shards.iter().map(locked)
+        self.shards.iter().map(Mutex::lock)
     }
 
     /// Registers a waiting request. `cancel` is notified at any signal, for an operation that programs expect to be
@@ -94,7 +99,7 @@ impl Interrupts {
         let waiting = state.waiting.entry(unique).or_insert(Waiting {
             pid,
             asked,
-            signalled: false,
+            signalled: None,
             cancel,
             repeatable: None,
             is_recalled: false,
@@ -125,8 +130,10 @@ impl Interrupts {
     /// Rule 3. Returns whether it has queued and unregistered the request.
     pub(super) fn requeue_if_recalled(&self, unique: u64) -> bool {
         let mut state = self.shard(unique);
-        let is_recalled =
-            state.waiting.get(&unique).is_some_and(|waiting| waiting.is_recalled && !waiting.signalled);
+        let is_recalled = state
+            .waiting
+            .get(&unique)
+            .is_some_and(|waiting| waiting.is_recalled && waiting.signalled.is_none());
         if is_recalled
             && let Some(Waiting { asked, repeatable: Some(bytes), .. }) = state.waiting.remove(&unique)
         {
@@ -183,14 +190,16 @@ impl Interrupts {
 
     /// Polls once. Returns whether any signalled process still waits.
     fn answer_the_dying(&self) -> bool {
-        let mut signalled: Vec<(u32, Arc<PendingRequest>)> = Vec::new();
+        let mut signalled: Vec<(u32, Instant, Arc<PendingRequest>)> = Vec::new();
         for shard in self.shards() {
-            let of_shard = shard.waiting.values().filter(|waiting| waiting.signalled);
-            signalled.extend(of_shard.map(|waiting| (waiting.pid, waiting.asked.clone())));
+            let waiting = shard.waiting.values();
+            signalled.extend(
+                waiting.filter_map(|waiting| Some((waiting.pid, waiting.signalled?, waiting.asked.clone()))),
+            );
         }
         let mut left = false;
-        for (pid, asked) in signalled {
-            if is_dying(pid) {
+        for (pid, since, asked) in signalled {
+            if is_dying(pid) || (pid == 0 && asked.changes_nothing && since.elapsed() >= UNSEEN_WAITS_FOR) {
                 asked.error(Errno::INTR);
             } else {
                 left = true;
@@ -262,6 +271,22 @@ mod tests {
         }
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn a_signal_ends_the_long_wait_of_an_unseen_reader() {
+        for (pid, changes_nothing, ends) in
+            [(0, true, true), (0, false, false), (std::process::id(), true, false)]
+        {
+            let interrupts = Interrupts::default();
+            let (asked, _kernel) = asked(changes_nothing);
+            interrupts.waits(2, pid, asked, None);
+            tokio::time::advance(UNSEEN_WAITS_FOR).await;
+            interrupts.signalled(2);
+            assert!(interrupts.answer_the_dying());
+            tokio::time::advance(UNSEEN_WAITS_FOR).await;
+            assert_eq!(interrupts.answer_the_dying(), !ends);
+        }
+    }
+
     /// Neither this process nor an unused pid is dying.
     #[test]
     fn the_living_are_not_dying() {
@@ -307,12 +332,12 @@ mod tests {
         for unique in 0..=last {
             interrupts.signalled(unique * 2);
         }
-        let (asked, _other) = asked();
+        let (asked, _other) = asked(false);
         for (unique, signalled) in [(0, false), (2, true), (2 * last, true), (4 * last, false)] {
             let cancel = Arc::new(Notify::new());
             interrupts.waits(unique, std::process::id(), asked.clone(), Some(cancel.clone()));
             assert_eq!(futures_are_ready(&cancel), signalled, "{unique}");
-            assert_eq!(interrupts.shard(unique).waiting[&unique].signalled, signalled, "{unique}");
+            assert_eq!(interrupts.shard(unique).waiting[&unique].signalled.is_some(), signalled, "{unique}");
         }
         assert!(interrupts.answer_the_dying());
         for unique in [0, 2, 2 * last, 4 * last] {

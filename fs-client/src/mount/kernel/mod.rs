@@ -28,11 +28,11 @@ pub(super) use abi::{
 };
 pub(super) use attach::{InitOptions, Options, attach, attach_dead};
 pub(super) use delay::Delay;
-pub(super) use device::{open as open_device, volume_call};
+pub(super) use device::{is_pid_in_use, open as open_device, volume_call};
 pub use device::{watch_from, watch_position};
 pub(super) use interrupts::Interrupts;
 pub(super) use notifier::{Notifier, StaleEntry};
-pub(super) use pages::{KernelPages, PRIVATE_NAME};
+pub(super) use pages::{KernelPages, PRIVATE_NAME, PRIVATE_NODE};
 pub(super) use pause::SavedConnection;
 pub(super) use reply::{Listing, Observer, Reply, SavedReply};
 pub(super) use request::{HowToWrite, Lock, Operation, Request, SetAttr, When};

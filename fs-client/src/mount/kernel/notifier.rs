@@ -30,7 +30,9 @@ fn message(code: u32, what: &Output) -> Output {
 fn invalidate_entry(device: &Device, dir: u64, name: &[u8], flags: u32) -> Result<(), Errno> {
     let mut what = Output::default();
     what.u64(dir).u32(name.len() as u32).u32(flags).0.extend_from_slice(name);
-    rustix::io::write(device, &message(abi::NOTIFY_INVAL_ENTRY, what.zeros(1)).0).map(drop)
+    let sent = rustix::io::write(device, &message(abi::NOTIFY_INVAL_ENTRY, what.zeros(1)).0);
+    sent.map(drop)
+        .map_err(|error| if error == Errno::INVAL && device.has_ended() { Errno::NOENT } else { error })
 }
 
 /// Sends notifications for one mount. The kernel ignores those about objects that it has dropped.

@@ -12,10 +12,11 @@ use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel, sync_channel};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags, statx};
 use rustix::io::Errno;
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags};
@@ -26,13 +27,13 @@ use super::device;
 use super::gate::Invalidation;
 use super::notifier::Notifier;
 use crate::client::{Blocking, Kernel, Probe};
-use crate::locked;
 use crate::mount::root::{BOUND_NAME, Root};
-use crate::mount::usage::{self, Holding};
 use crate::mount::{process, table};
 
 /// The name of the private directory.
 pub(in crate::mount) const PRIVATE_NAME: &[u8] = &[b'#'; wire::meta::MAX_NAME_BYTES + 1];
+/// The node id of the private directory. No inode and no watch has it.
+pub(in crate::mount) const PRIVATE_NODE: u64 = u64::MAX >> 1;
 pub(super) const BY_PATH: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 /// The longest wait for a probe's file. A lookup in the root waits for any call that changes the root.
 const OPEN_LIMIT: Duration = Duration::from_secs(1);
@@ -65,9 +66,9 @@ impl OwnThreads {
     fn spawn(&self, work: impl FnOnce() + Send + 'static) -> io::Result<JoinHandle<()>> {
         let threads = self.0.clone();
         Builder::new().spawn(move || {
-            locked(&threads).insert(this_thread());
+            threads.lock().insert(this_thread());
             work();
-            locked(&threads).remove(&this_thread());
+            threads.lock().remove(&this_thread());
         })
     }
 }
@@ -87,23 +88,13 @@ impl KernelPages {
         self.point.get().map_or("", |point| &point.device)
     }
 
-    /// Finds the inodes that processes hold without an open regular file.
-    pub(in crate::mount) async fn scan(&self) -> io::Result<HashSet<Holding>> {
-        let (done, outcome) = channel();
-        let device = self.device().to_owned();
-        // The path to a bind mount can lead through this filesystem.
-        let scan = move || drop(done.send(device::leave_descriptors().map(|()| usage::held_by_all(&device))));
-        let _thread = self.threads.spawn(scan)?;
-        tokio::task::spawn_blocking(move || outcome.recv()).await?.map_err(io::Error::other)?
-    }
-
     /// Makes the kernel write back the stores of mappings, as it does at any `close`. It keeps the pages of an unchanged
     /// file. Blocks.
     pub(in crate::mount) fn write_back(&self, ino: Ino) -> io::Result<()> {
         let threads = self.threads.clone();
         self.call_on_file(ino, move |file| {
             // The reply to an own thread may lower the kernel's size, which only a correction may do.
-            locked(&threads.0).remove(&this_thread());
+            threads.0.lock().remove(&this_thread());
             let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
             rustix::fs::open(format!("/proc/thread-self/fd/{}", file.as_raw_fd()), flags, Mode::empty())
                 .map(drop)
@@ -112,7 +103,7 @@ impl KernelPages {
 
     /// Whether a request comes from the mount itself. Such a request must not wait for an update.
     pub(in crate::mount) fn is_own_thread(&self, thread: u32) -> bool {
-        locked(&self.threads.0).contains(&thread)
+        self.threads.0.lock().contains(&thread)
     }
 
     /// Opens a file in a new thread, and passes it to `work` there.

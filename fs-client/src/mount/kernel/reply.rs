@@ -15,6 +15,7 @@ use super::device::Device;
 use super::gate::Held;
 use super::interrupts::Interrupts;
 use super::notifier::Notifier;
+use super::request::Request;
 use crate::mount::tally::{Meter, Tally};
 
 /// A request that the kernel waits for. It gets exactly one reply.
@@ -23,6 +24,8 @@ pub(super) struct PendingRequest {
     unique: u64,
     device: Arc<Device>,
     answered: AtomicBool,
+    /// See [`Operation::changes_nothing`](super::Operation::changes_nothing).
+    pub(super) changes_nothing: bool,
 }
 
 impl PendingRequest {
@@ -83,7 +86,20 @@ pub(in crate::mount) struct Reply {
 
 impl Reply {
     pub(super) fn new(unique: u64, pid: u32, device: &Arc<Device>) -> Reply {
-        let asked = PendingRequest { unique, device: device.clone(), answered: AtomicBool::new(false) };
+        Reply::with_effect(unique, pid, device, false)
+    }
+
+    pub(super) fn of(request: &Request<'_>, device: &Arc<Device>) -> Reply {
+        Reply::with_effect(request.unique, request.pid, device, request.operation.changes_nothing())
+    }
+
+    fn with_effect(unique: u64, pid: u32, device: &Arc<Device>, changes_nothing: bool) -> Reply {
+        let asked = PendingRequest {
+            unique,
+            device: device.clone(),
+            answered: AtomicBool::new(false),
+            changes_nothing,
+        };
         Reply { asked: Arc::new(asked), pid, waits: None, repeatable: None, observer: None, meter: None }
     }
 
@@ -394,9 +410,12 @@ pub(super) mod tests {
     }
 
     /// A pending request, and the pipe that receives its reply.
-    pub(in super::super) fn asked() -> (Arc<PendingRequest>, PipeReader) {
+    pub(in super::super) fn asked(changes_nothing: bool) -> (Arc<PendingRequest>, PipeReader) {
         let (device, reader) = device();
-        (Arc::new(PendingRequest { unique: 2, device, answered: AtomicBool::new(false) }), reader)
+        (
+            Arc::new(PendingRequest { unique: 2, device, answered: AtomicBool::new(false), changes_nothing }),
+            reader,
+        )
     }
 
     /// The reply as the kernel receives it: the error, and the bytes after the header.
@@ -435,6 +454,7 @@ pub(super) mod tests {
             data: Default::default(),
             known_holes: Default::default(),
             written: Default::default(),
+            changes: Default::default(),
         }
     }
 
@@ -448,7 +468,7 @@ pub(super) mod tests {
         assert_eq!(heard(drop), (-Errno::IO.raw_os_error(), vec![]));
         assert_eq!(heard(|reply| reply.error(Errno::NOENT)), (-Errno::NOENT.raw_os_error(), vec![]));
         assert_eq!(heard(|reply| reply.data(b"bytes")), (0, b"bytes".to_vec()));
-        let (asked, mut reader) = asked();
+        let (asked, mut reader) = asked(false);
         assert!(asked.error(Errno::INTR) && !asked.error(Errno::IO));
         drop(asked);
         let mut bytes = Vec::new();

@@ -53,8 +53,6 @@ pub(in crate::mount) struct HowToWrite {
     pub(in crate::mount) past_pages: bool,
     /// The write must be durable before the reply.
     pub(in crate::mount) syncs: bool,
-    /// Of the file: see [`abi::WRITE_DROPS_PRIVILEGES`].
-    pub(in crate::mount) drops_privileges: bool,
 }
 
 /// The lock of a request that sets, releases or tests one.
@@ -260,6 +258,30 @@ pub(super) enum Malformed {
     },
 }
 
+impl Operation<'_> {
+    /// Whether the call has had no effect if its reply is replaced by an error.
+    pub(super) fn changes_nothing(&self) -> bool {
+        use Operation as O;
+        matches!(
+            self,
+            O::Lookup { .. }
+                | O::GetAttr { .. }
+                | O::StatX
+                | O::StatFs
+                | O::ReadLink
+                | O::Open { .. }
+                | O::OpenDir
+                | O::Read { .. }
+                | O::LSeek { .. }
+                | O::ReadDir { .. }
+                | O::ReadDirPlus { .. }
+                | O::GetXattr { .. }
+                | O::ListXattr { .. }
+                | O::GetLock(_)
+        )
+    }
+}
+
 impl<'a> Request<'a> {
     /// Parses a request. `agreed` has the negotiated flags, which make some requests longer.
     pub(super) fn parse(bytes: &'a [u8], agreed: InitFlags) -> Result<Request<'a>, Malformed> {
@@ -347,7 +369,6 @@ fn operation<'a>(opcode: u32, mut input: Input<'a>, agreed: InitFlags) -> Option
                 past_pages: write_flags & abi::WRITE_SAYS_OWNER != 0,
                 // Test for any of the bits: rustix's `DSYNC` has all bits of `O_SYNC`.
                 syncs: file_flags.intersects(OFlags::DSYNC),
-                drops_privileges: write_flags & abi::WRITE_DROPS_PRIVILEGES != 0,
             };
             O::Write { handle, offset, data: input.bytes(size as usize)?, how }
         }
@@ -553,7 +574,7 @@ mod tests {
             (0, append, HowToWrite { appends: true, ..how }),
             (1, append, HowToWrite { of_pages: true, ..how }),
             (2, append, HowToWrite { appends: true, past_pages: true, ..how }),
-            (4, dsync, HowToWrite { drops_privileges: true, syncs: true, ..how }),
+            (4, dsync, HowToWrite { syncs: true, ..how }),
         ] {
             let write =
                 sent().n64(&[1, 2]).n32(&[4, write_flags]).n64(&[3]).n32(&[file_flags, 0]).bytes(b"data");

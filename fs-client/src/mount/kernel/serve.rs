@@ -117,7 +117,7 @@ impl Dispatcher {
 
     pub(super) fn start_readers(self, done: impl FnOnce() + Send + 'static) -> io::Result<Server> {
         // The mutex only makes it `Sync`.
-        let (dispatcher, done) = (Arc::new(self), Arc::new(std::sync::Mutex::new(OnDrop(Some(done)))));
+        let (dispatcher, done) = (Arc::new(self), Arc::new(parking_lot::Mutex::new(OnDrop(Some(done)))));
         let standby = Arc::new(Standby::new());
         let start = |(number, device): (usize, &Arc<Device>)| {
             let standby = standby.clone();
@@ -192,7 +192,7 @@ impl Dispatcher {
             }
             Ok(_) if is_holding => hold(),
             Ok(request) => {
-                let mut reply = Reply::new(request.unique, request.pid, device);
+                let mut reply = Reply::of(&request, device);
                 reply.repeatable = self.handler.is_open_ended(&request).then(|| bytes.to_vec());
                 Requester::User(request.uid).run(|| self.handler.handle(&request, reply));
             }

@@ -9,10 +9,9 @@
 //! 3. No reader stands by after the mount has ended (`end_releases_all_readers`).
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::locked;
+use parking_lot::{Condvar, Mutex};
 
 /// The readers that never stand by.
 const LASTING: usize = 2;
@@ -66,7 +65,7 @@ impl Standby {
         }
         self.needed_until_ms.store(self.ms_at(Instant::now() + LINGER), Ordering::Relaxed);
         if uncalled() > 0 {
-            let mut calls = locked(&self.calls);
+            let mut calls = self.calls.lock();
             if uncalled() > 0 {
                 self.uncalled.fetch_sub(1, Ordering::Relaxed);
                 calls.open += 1;
@@ -82,16 +81,15 @@ impl Standby {
 
     /// Blocks until the reader is called, or the mount has ended.
     pub(super) fn stand_by(&self) {
-        let calls = locked(&self.calls);
+        let mut calls = self.calls.lock();
         self.uncalled.fetch_add(1, Ordering::Relaxed);
-        let calls = self.called.wait_while(calls, |calls| calls.open == 0 && !calls.has_ended);
-        let mut calls = calls.unwrap_or_else(PoisonError::into_inner);
+        self.called.wait_while(&mut calls, |calls| calls.open == 0 && !calls.has_ended);
         calls.open = calls.open.saturating_sub(1);
     }
 
     /// Rule 3.
     pub(super) fn end(&self) {
-        locked(&self.calls).has_ended = true;
+        self.calls.lock().has_ended = true;
         self.called.notify_all();
     }
 }

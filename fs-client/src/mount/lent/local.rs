@@ -4,18 +4,27 @@
 //! 1. A rename takes the loan along. The new name is checked, because no lease may cover its directory
 //!    (`tests`: `a_renamed_name_stays_coherent`).
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use wire::id::Ino;
 use wire::meta::{Name, Place};
 
 use super::Lent;
 use super::names::{Loan, Target};
-use crate::locked;
 use crate::mount::kernel::{Observer, Reply};
 use crate::timing::LOAN_MARGIN;
+
+/// What a request does to its entries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::mount) enum Effect {
+    Adds,
+    Removes,
+    Moves,
+    Exchanges,
+}
 
 /// A change of a lent name that the kernel may not have applied yet.
 #[derive(Debug)]
@@ -35,7 +44,7 @@ pub(super) struct Returning {
 
 impl Returning {
     fn change<T>(&self, change: impl FnOnce(&mut Vec<Unapplied>) -> T) -> T {
-        let mut changes = locked(&self.changes);
+        let mut changes = self.changes.lock();
         let result = change(&mut changes);
         self.has_any.store(!changes.is_empty(), Ordering::Release);
         result
@@ -61,7 +70,7 @@ struct LocalChange {
     thread: u32,
     obstacle: u64,
     entries: Vec<Entry>,
-    exchanges: bool,
+    effect: Effect,
     is_applied: bool,
 }
 
@@ -72,7 +81,7 @@ impl LocalChange {
         match (&self.entries[..], index) {
             (entries, _) if !self.is_applied => entries[index].loan,
             ([source, _], 1) => moved(source),
-            ([_, target], _) if self.exchanges => moved(target),
+            ([_, target], _) if self.effect == Effect::Exchanges => moved(target),
             _ => None,
         }
     }
@@ -81,10 +90,16 @@ impl LocalChange {
 impl Observer for LocalChange {
     fn succeeded(&mut self) {
         self.is_applied = true;
-        if let [source, target] = &self.entries[..] {
-            let place = |entry: &Entry| Place { parent: entry.dir, name: entry.name.clone() };
-            locked(&self.lent.places).rename(place(source), place(target), self.exchanges);
-        }
+        let place = |entry: &Entry| Place { parent: entry.dir, name: entry.name.clone() };
+        let mut places = self.lent.places.lock();
+        let removed = match (&self.entries[..], self.effect) {
+            ([source, target], effect) => {
+                places.rename(place(source), place(target), effect == Effect::Exchanges)
+            }
+            ([entry], Effect::Removes) => places.vacate(&place(entry)),
+            _ => None,
+        };
+        removed.into_iter().for_each(|ino| self.lent.held.expect_forget(ino));
     }
 }
 
@@ -122,7 +137,7 @@ impl Lent {
         self: &Arc<Self>,
         (thread, reply): (u32, Reply),
         entries: &[(Ino, &[u8])],
-        exchanges: bool,
+        effect: Effect,
     ) -> Reply {
         let (now, obstacle) = (Instant::now(), self.next_obstacle());
         let begin = |(dir, name): &(Ino, &[u8])| {
@@ -145,7 +160,7 @@ impl Lent {
             thread,
             obstacle,
             entries,
-            exchanges,
+            effect,
             is_applied: false,
         }))
     }

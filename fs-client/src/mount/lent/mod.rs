@@ -9,14 +9,15 @@
 //! | `names` | the lent names of one directory; it does no I/O |
 //! | `gate` | holds a directory's attributes back while the kernel may have a wrong name in it |
 //! | `local` | changes of names by this kernel |
-//! | `places` | the entry under which the kernel has each directory; it does no I/O |
+//! | `places` | the entries under which the kernel has each inode; it does no I/O |
 //! | `moves` | lets a rename find a directory that another machine has moved |
 //! | `follow` | follows such a directory without any call |
+//! | `removed` | keeps a removed inode until the kernel forgets it |
 //!
 //! 1. The mount invalidates lent attributes before the client acknowledges their recall. That waits for no lock of the
 //!    kernel (`tests`: `another_mount_sees_every_change_of_what_it_has_lent`).
 //! 2. The kernel checks a directory's attributes before it uses a name in it. The mount lends and sends them only while
-//!    every lent name is right (the same test, and `hosts_races`).
+//!    every lent name is right (the same test, and `slow::coherence::races`).
 //! 3. A loan ends before its lease, so a stopped mount needs no action
 //!    (`a_stopped_mount_shows_nothing_stale`).
 //! 4. The kernel checks ownership without a refresh. A name is therefore right only while the kernel has the permissions
@@ -29,14 +30,16 @@ mod moves;
 mod names;
 mod places;
 mod refresh;
+mod removed;
 mod replies;
 mod rights;
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use wire::id::Ino;
@@ -47,12 +50,13 @@ use super::kernel::{KernelPages, Notifier};
 use super::lookups::Lookups;
 use super::root::{Root, node_of};
 use crate::client::{Borrower, Client, Cover, PageCache};
-use crate::locked;
 use crate::timing::LOAN_OVERRUN;
 pub(super) use follow::parked;
+pub(super) use local::Effect;
 use local::Returning;
 use names::LentNames;
 use places::Places;
+pub(super) use places::SavedPlaces;
 use refresh::Recalled;
 pub(super) use replies::AttrReply;
 use rights::KernelRights;
@@ -130,6 +134,8 @@ pub(super) struct Lent {
     obstacles: AtomicU64,
     /// Notified when an obstacle changes.
     changed: Notify,
+    /// Notified after a gap in the reports of moves.
+    has_missed_moves: Notify,
 }
 
 impl std::fmt::Debug for Lent {
@@ -164,18 +170,23 @@ impl Lent {
             recalled: Recalled::default(),
             obstacles: AtomicU64::new(0),
             changed: Notify::new(),
+            has_missed_moves: Notify::new(),
         }
     }
 
     /// Begins to lend.
-    pub(super) fn begin(self: &Arc<Self>, kernel: Notifier) {
-        self.client.lend_to(self);
+    pub(super) fn begin(&self, kernel: Notifier) {
         self.kernel.get_or_init(|| kernel);
     }
 
     /// Another process has served this kernel.
-    pub(super) fn inherit(&self) {
+    pub(super) fn inherit(&self, places: SavedPlaces) {
         self.rights.inherit();
+        self.places.lock().restore(places);
+    }
+
+    pub(super) fn save_places(&self) -> SavedPlaces {
+        self.places.lock().save()
     }
 
     /// Records attributes before a reply that does not lend them.
@@ -190,25 +201,18 @@ impl Lent {
 
     /// The kernel has dropped so many of the entries that it got for an inode.
     pub(super) fn forget_lookups(&self, ino: Ino, lookups: u64) {
-        let mut places = locked(&self.places);
+        let mut places = self.places.lock();
         if self.rights.forget(ino, lookups) {
-            places.remove(ino);
+            places.forget(ino);
             self.held.forget(ino);
-        }
-    }
-
-    /// An inode may have lost its lease, or its last link.
-    pub(super) fn suspect(&self, ino: Ino) {
-        if self.rights.has(ino) != Some(false) {
-            self.held.suspect(ino);
         }
     }
 
     /// Keeps the inodes that processes hold, and follows their directories. It never returns.
     pub(super) async fn follow_holders(self: Arc<Self>) {
-        let restore = |dirs| drop(self.client.runtime().spawn(self.clone().restore_paths(dirs)));
-        let scans = self.held.keep_scanning(&self.calls, restore);
-        tokio::join!(self.held.check_suspects(), scans, self.follow_moves());
+        let own = self.follow_own_removals();
+        let all = self.follow_moves();
+        tokio::join!(own, all, self.check_holds(), self.restore_paths(), self.check_after_gaps());
     }
 
     /// Whether the kernel has checked a request that has just arrived against this owner, group and special bits.
@@ -236,8 +240,8 @@ impl Lent {
         self.is_suspended.store(true, Ordering::SeqCst);
         self.forget_all_attributes();
         let until =
-            |shard: &Mutex<Shard>| locked(shard).directories.values().filter_map(LentNames::until).max();
-        let arrivals = locked(&self.arriving).iter().map(|(_, arrives_by)| *arrives_by).max();
+            |shard: &Mutex<Shard>| shard.lock().directories.values().filter_map(LentNames::until).max();
+        let arrivals = self.arriving.lock().iter().map(|(_, arrives_by)| *arrives_by).max();
         self.shards.iter().map(until).fold(arrivals, Option::max)
     }
 
@@ -250,7 +254,7 @@ impl Lent {
     }
 
     fn shard(&self, ino: Ino) -> MutexGuard<'_, Shard> {
-        locked(&self.shards[ino.0 as usize % SHARDS])
+        self.shards[ino.0 as usize % SHARDS].lock()
     }
 
     fn next_obstacle(&self) -> u64 {
@@ -271,13 +275,13 @@ impl Lent {
         if !self.invalidate_attributes(ino)
             && let Some(arrives_by) = loan.arrives_by.filter(|arrives_by| Instant::now() < *arrives_by)
         {
-            locked(&self.arriving).push((ino, arrives_by));
+            self.arriving.lock().push((ino, arrives_by));
         }
     }
 
     fn forget_all_attributes(&self) {
         for shard in &self.shards {
-            let mut shard = locked(shard);
+            let mut shard = shard.lock();
             let inodes: Vec<Ino> = shard.attributes.keys().copied().collect();
             inodes.into_iter().for_each(|ino| self.take_back(&mut shard, ino));
         }
@@ -312,7 +316,7 @@ impl Lent {
         let now = Instant::now();
         self.returning.sweep(now);
         self.settle();
-        if self.shards.iter().filter(|shard| locked(shard).sweep(now)).count() > 0 {
+        if self.shards.iter().filter(|shard| shard.lock().sweep(now)).count() > 0 {
             self.start_sweeping();
         }
     }
@@ -324,11 +328,15 @@ impl Borrower for Lent {
     }
 
     fn uncover(&self, ino: Ino) {
-        self.suspect(ino);
+        self.pages.doubt(ino);
         let names = self.shard(ino).names_of.get(&ino).cloned();
         for (dir, name) in names.into_iter().flat_map(HashMap::into_keys) {
             self.change_names(dir, |names| names.uncover_name(&name, Instant::now()));
         }
+    }
+
+    fn disown(&self, ino: Ino) {
+        self.pages.doubt(ino);
     }
 
     fn recalled(&self, ino: Ino) {
@@ -345,15 +353,16 @@ impl Borrower for Lent {
     }
 
     fn forget_all(&self) {
+        self.pages.doubt_all();
         let now = Instant::now();
         for shard in &self.shards {
-            locked(shard).directories.values_mut().for_each(|names| names.uncover(now));
+            shard.lock().directories.values_mut().for_each(|names| names.uncover(now));
         }
         self.forget_all_attributes();
     }
 
     fn settle(&self) -> bool {
-        let (mut arriving, now) = (locked(&self.arriving), Instant::now());
+        let (mut arriving, now) = (self.arriving.lock(), Instant::now());
         arriving.retain(|(ino, arrives_by)| !self.invalidate_attributes(*ino) && now < *arrives_by);
         arriving.is_empty()
     }

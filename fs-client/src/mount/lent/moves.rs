@@ -14,7 +14,6 @@ use wire::id::Ino;
 use wire::meta::{Attr, FileKind, Name, Place};
 
 use super::Lent;
-use crate::locked;
 use crate::mount::root::node_of;
 
 /// The longest time for which a move closes a gate.
@@ -23,8 +22,8 @@ pub(super) const MOVE_LIMIT: Duration = Duration::from_secs(1);
 impl Lent {
     /// Records the place of a directory before a reply with its entry. Returns whether the kernel has it under another
     /// parent.
-    pub(in crate::mount) fn place(&self, attr: &Attr, parent: Ino, name: &Name) -> bool {
-        let set = || locked(&self.places).set(attr.ino, Place { parent, name: name.clone() });
+    pub(super) fn place(&self, attr: &Attr, parent: Ino, name: &Name) -> bool {
+        let set = || self.places.lock().set(attr.ino, Place { parent, name: name.clone() });
         attr.kind == FileKind::Directory && set().is_some_and(|before| before != parent)
     }
 

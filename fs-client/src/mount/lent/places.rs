@@ -1,6 +1,6 @@
-//! The entry under which the kernel has each directory. It does no I/O.
+//! The entries under which the kernel has each inode. It does no I/O.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use wire::id::Ino;
 use wire::meta::Place;
@@ -10,15 +10,89 @@ const MAX_EARLIER: usize = 8;
 
 #[derive(Debug, Default)]
 pub(super) struct Places {
+    /// The entry of each directory.
     places: HashMap<Ino, Place>,
-    /// The last directory that the kernel has got under each entry. It has dropped any earlier one from there.
+    /// The entries of each other inode.
+    links: HashMap<Ino, Vec<Place>>,
+    /// The last inode that the kernel has got under each entry. It has dropped any earlier one from there.
     occupants: HashMap<Place, Ino>,
     /// The directories that the kernel may have elsewhere. It refuses to move an entry while a `rename` holds its locks.
     /// Each has its earlier places, with the latest last.
     uncertain: HashMap<Ino, Vec<Place>>,
+    /// The directories whose entries the kernel may have dropped.
+    pathless: HashSet<Ino>,
 }
 
+/// The entries of directories and of other inodes, for a successor process.
+pub(in crate::mount) type SavedPlaces = [Vec<(Ino, Place)>; 2];
+
 impl Places {
+    pub(super) fn has(&self, ino: Ino) -> bool {
+        self.places.contains_key(&ino) || self.links.contains_key(&ino)
+    }
+
+    pub(super) fn directories(&self) -> Vec<Ino> {
+        self.places.keys().copied().collect()
+    }
+
+    pub(super) fn links(&self, ino: Ino) -> &[Place] {
+        self.links.get(&ino).map_or(&[], Vec::as_slice)
+    }
+
+    /// Adds an entry of an inode other than a directory.
+    pub(super) fn link(&mut self, ino: Ino, place: Place) {
+        if self.occupants.get(&place) != Some(&ino) {
+            self.links.entry(ino).or_insert_with(|| Vec::with_capacity(1)).push(place.clone());
+            self.occupy(place, ino);
+        }
+    }
+
+    /// Removes such an entry. Returns false if another inode has taken the place.
+    pub(super) fn unlink(&mut self, ino: Ino, place: &Place) -> bool {
+        self.occupants.get(place) == Some(&ino) && self.vacate(place).is_some()
+    }
+
+    /// Removes an entry, and returns its inode.
+    pub(super) fn vacate(&mut self, place: &Place) -> Option<Ino> {
+        let ino = self.occupants.remove(place)?;
+        self.links.entry(ino).and_modify(|links| links.retain(|other| other != place));
+        Some(ino)
+    }
+
+    fn occupy(&mut self, place: Place, ino: Ino) {
+        self.doubt(&place);
+        self.vacate(&place);
+        self.occupants.insert(place, ino);
+    }
+
+    /// The kernel may drop its entry in this place.
+    pub(super) fn doubt(&mut self, place: &Place) {
+        if let Some(dir) = self.occupants.get(place).copied().filter(|ino| self.places.contains_key(ino)) {
+            self.uncertain.entry(dir).or_default();
+            self.pathless.insert(dir);
+        }
+    }
+
+    /// Marks a directory as possibly without a path, if another machine has moved it.
+    pub(super) fn doubt_if_moved(&mut self, dir: Ino) {
+        self.pathless.extend(self.uncertain.contains_key(&dir).then_some(dir));
+    }
+
+    pub(super) fn take_pathless(&mut self) -> HashSet<Ino> {
+        std::mem::take(&mut self.pathless)
+    }
+
+    pub(super) fn save(&self) -> SavedPlaces {
+        let links =
+            self.links.iter().flat_map(|(ino, places)| places.iter().map(|place| (*ino, place.clone())));
+        [self.places.clone().into_iter().collect(), links.collect()]
+    }
+
+    pub(super) fn restore(&mut self, [directories, links]: SavedPlaces) {
+        directories.into_iter().for_each(|(dir, place)| _ = self.set(dir, place));
+        links.into_iter().for_each(|(ino, place)| self.link(ino, place));
+    }
+
     pub(super) fn get(&self, dir: Ino) -> Option<&Place> {
         self.places.get(&dir)
     }
@@ -26,13 +100,6 @@ impl Places {
     /// Whether the kernel is known to have a directory in this place.
     pub(super) fn is_at(&self, dir: Ino, place: &Place) -> bool {
         self.get(dir) == Some(place) && !self.uncertain.contains_key(&dir)
-    }
-
-    /// The kernel may not have a directory in its recorded place.
-    pub(super) fn mark_uncertain(&mut self, dir: Ino) {
-        if self.places.contains_key(&dir) {
-            self.uncertain.entry(dir).or_default();
-        }
     }
 
     /// The places in which the kernel may have a directory. They leave out those that another directory has taken.
@@ -52,13 +119,20 @@ impl Places {
         earlier.drain(..earlier.len().saturating_sub(MAX_EARLIER));
         let before = self.remove(dir);
         self.uncertain.extend(is_uncertain.then_some((dir, earlier)));
-        self.occupants.insert(place.clone(), dir);
+        self.occupy(place.clone(), dir);
         self.places.insert(dir, place);
         before
     }
 
+    /// The kernel has dropped an inode.
+    pub(super) fn forget(&mut self, ino: Ino) {
+        self.remove(ino);
+        self.pathless.remove(&ino);
+        self.links.remove(&ino).iter().flatten().for_each(|place| _ = self.occupants.remove(place));
+    }
+
     /// Returns the parent that the directory had.
-    pub(super) fn remove(&mut self, dir: Ino) -> Option<Ino> {
+    fn remove(&mut self, dir: Ino) -> Option<Ino> {
         let place = self.places.remove(&dir)?;
         self.uncertain.remove(&dir);
         if self.occupants.get(&place) == Some(&dir) {
@@ -67,16 +141,21 @@ impl Places {
         Some(place.parent)
     }
 
-    /// Follows a rename through this kernel.
-    pub(super) fn rename(&mut self, from: Place, to: Place, exchanges: bool) {
-        let source = self.occupants.get(&from).copied();
-        let target = self.occupants.get(&to).copied().filter(|_| exchanges);
-        for (dir, place) in [(source, to), (target, from)] {
-            if let Some(dir) = dir {
-                self.set(dir, place);
-                self.uncertain.remove(&dir);
+    /// Follows a rename through this kernel. Returns the inode that it has replaced.
+    pub(super) fn rename(&mut self, from: Place, to: Place, exchanges: bool) -> Option<Ino> {
+        let source = self.vacate(&from);
+        let target = self.vacate(&to);
+        for (ino, place) in [(source, to), (target.filter(|_| exchanges), from)] {
+            match ino {
+                Some(ino) if self.links.contains_key(&ino) => self.link(ino, place),
+                Some(dir) => {
+                    self.set(dir, place);
+                    self.uncertain.remove(&dir);
+                }
+                None => {}
             }
         }
+        target.filter(|_| !exchanges)
     }
 }
 
@@ -106,6 +185,34 @@ mod tests {
         assert_eq!(places.possible(Ino(6)), [at("b")]);
         places.remove(Ino(6));
         assert!(places.occupants.is_empty());
+    }
+
+    #[test]
+    fn links_follow_renames_and_leave_with_their_inode() {
+        let mut places = Places::default();
+        ["a", "b", "a"].into_iter().for_each(|name| places.link(Ino(5), at(name)));
+        places.link(Ino(6), at("c"));
+        assert_eq!(places.rename(at("a"), at("c"), false), Some(Ino(6)));
+        assert_eq!([places.links(Ino(5)), places.links(Ino(6))], [&[at("b"), at("c")][..], &[]]);
+        places.set(Ino(7), at("b"));
+        assert!(!places.unlink(Ino(5), &at("b")), "a directory has taken the place");
+        let mut successor = Places::default();
+        successor.restore(places.save());
+        assert_eq!((successor.links(Ino(5)), successor.get(Ino(7))), (&[at("c")][..], Some(&at("b"))));
+        (5..8).for_each(|ino| places.forget(Ino(ino)));
+        assert!(places.occupants.is_empty() && places.links.is_empty());
+    }
+
+    #[test]
+    fn a_directory_whose_place_is_taken_or_doubted_may_have_no_path() {
+        let mut places = Places::default();
+        [(5, "a"), (6, "b"), (7, "c"), (7, "c")]
+            .into_iter()
+            .for_each(|(dir, name)| _ = places.set(Ino(dir), at(name)));
+        places.doubt(&at("a"));
+        places.link(Ino(8), at("b"));
+        assert_eq!(places.take_pathless(), [Ino(5), Ino(6)].into());
+        assert!(!places.is_at(Ino(5), &at("a")) && places.is_at(Ino(7), &at("c")));
     }
 
     #[test]

@@ -7,9 +7,10 @@
 
 use std::collections::{HashMap, HashSet};
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use wire::id::Ino;
@@ -17,7 +18,6 @@ use wire::meta::{Attr, FileKind};
 
 use super::Lent;
 use crate::error::Error;
-use crate::locked;
 use crate::mount::root::node_of;
 use crate::timing::{LOAN_MARGIN, PERMISSIONS_APPLIED_WITHIN};
 
@@ -36,7 +36,7 @@ pub(super) struct Recalled {
 
 impl Recalled {
     pub(super) fn add(&self, ino: Ino) {
-        locked(&self.files).insert(ino);
+        self.files.lock().insert(ino);
         self.added.notify_one();
     }
 }
@@ -139,7 +139,7 @@ impl Lent {
                     ages.iter().filter(|(_, age)| is_due(**age)).map(|(ino, _)| *ino).collect()
                 }
                 () = self.recalled.added.notified() => {
-                    let recalled = std::mem::take(&mut *locked(&self.recalled.files));
+                    let recalled = std::mem::take(&mut *self.recalled.files.lock());
                     ages.extend(recalled.iter().map(|ino| (*ino, 0)));
                     recalled.into_iter().collect()
                 }

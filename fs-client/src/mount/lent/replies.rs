@@ -12,7 +12,7 @@ use rustix::io::Errno;
 use tokio::time::Instant;
 use wire::id::Ino;
 use wire::meta::volume::SNAPSHOTS_NAME;
-use wire::meta::{Attr, FileKind, Name, TRASH_NAME};
+use wire::meta::{Attr, FileKind, Name, Place, TRASH_NAME};
 use wire::timing::LEASE;
 
 use super::names::{Loan, Target};
@@ -72,7 +72,7 @@ impl Offer<'_> {
 
     /// Returns the end of the loan of a name, or of its absence.
     fn name(&mut self, (dir, name): (Ino, &Name), found: Option<&Attr>) -> Option<Instant> {
-        // The lookup of a trash waits for this client's delegated removals. What `.snapshots` names depends on the call.
+        // The lookup of a trash waits for this client's delegated removals. No lease covers a volume's settings.
         if [TRASH_NAME, SNAPSHOTS_NAME].contains(&name.as_bytes()) {
             return None;
         }
@@ -136,6 +136,7 @@ impl Offer<'_> {
         }
         let attr_valid = time_left(self.attributes(&attr, ReplyKind::ByName));
         self.lent.close_if_moved((dir, name), &attr);
+        self.lent.link_unless_directory((dir, name), &attr);
         Some((attr, (name_valid, attr_valid)))
     }
 
@@ -196,6 +197,23 @@ impl Lent {
         reply.entry(node_of(attr.ino, self.root), Duration::ZERO, Duration::ZERO, attr);
     }
 
+    /// Records the entry of a new inode or a new link, before its reply.
+    pub(in crate::mount) fn made(&self, (dir, name): (Ino, &Name), attr: &Attr) {
+        self.place(attr, dir, name);
+        self.link_unless_directory((dir, name), attr);
+    }
+
+    fn link_unless_directory(&self, (dir, name): (Ino, &Name), attr: &Attr) {
+        if attr.kind != FileKind::Directory {
+            self.link(attr.ino, dir, name);
+        }
+    }
+
+    /// The kernel drops its entry after any error of a lookup.
+    pub(in crate::mount) fn lookup_failed(&self, (parent, name): (Ino, &Name)) {
+        self.places.lock().doubt(&Place { parent, name: name.clone() });
+    }
+
     /// Replies to the lookup of an entry, after [`Lent::until_rights`].
     pub(in crate::mount) fn reply_lookup(
         self: &Arc<Self>,
@@ -209,6 +227,7 @@ impl Lent {
         let name_until = offer.name(entry, found);
         pending.found(found, name_until.is_some());
         let Some(attr) = found else {
+            self.lookup_failed(entry);
             return if name_until.is_some() {
                 reply.absent(time_left(name_until))
             } else {
@@ -217,9 +236,7 @@ impl Lent {
         };
         self.pages.show(attr);
         let until = offer.attributes(attr, ReplyKind::ByName);
-        if until.is_none() && self.client.cover_of(attr).is_none() {
-            self.suspect(attr.ino);
-        }
+        self.link_unless_directory(entry, attr);
         reply.entry(node_of(attr.ino, self.root), time_left(name_until), time_left(until), attr);
     }
 

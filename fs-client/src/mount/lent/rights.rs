@@ -13,14 +13,13 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 use wire::id::Ino;
 use wire::meta::{Attr, Ownership};
 
 use super::SHARDS;
-use crate::locked;
 use crate::timing::REQUEST_ARRIVES_WITHIN;
 
 /// The kind of a reply with attributes.
@@ -94,7 +93,7 @@ impl KernelRights {
     }
 
     fn shard(&self, ino: Ino) -> MutexGuard<'_, HashMap<Ino, KernelInode>> {
-        locked(&self.shards[ino.0 as usize % SHARDS])
+        self.shards[ino.0 as usize % SHARDS].lock()
     }
 
     pub(super) fn inherit(&self) {

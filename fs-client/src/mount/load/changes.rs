@@ -5,15 +5,14 @@
 //! 2. A task that has changed nothing costs no request to a server.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::sync::MutexGuard;
 
 use bytes::Bytes;
+use parking_lot::MutexGuard;
 use wire::id::Ino;
 
 use super::{Load, Sums, Task};
 use crate::client::Client;
 use crate::error::Error;
-use crate::locked;
 
 /// Begins the name of the attribute that writes back a task's changes. `JOB.TASK` follows.
 const SYNC_PREFIX: &str = "system.brickyard.sync.";
@@ -73,13 +72,13 @@ impl Changes {
 impl Load {
     pub(in crate::mount) fn follow_losses(&self, client: &Client) {
         let losses = self.losses.clone();
-        client.follow_losses(move |ino, error| drop(locked(&losses).insert(ino, error.clone())));
+        client.follow_losses(move |ino, error| drop(losses.lock().insert(ino, error.clone())));
     }
 
     /// Brings the sums and the changes of all tasks up to date.
     pub(super) fn settle(&self, client: &Client) -> MutexGuard<'_, Sums> {
         let mut sums = self.collect();
-        sums.changes.settle(|ino| client.is_synced(ino), || std::mem::take(&mut locked(&self.losses)));
+        sums.changes.settle(|ino| client.is_synced(ino), || std::mem::take(&mut self.losses.lock()));
         sums
     }
 

@@ -11,10 +11,11 @@ mod kinds;
 mod totals;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use wire::id::Ino;
 use wire::meta::load::{
     Consumer, IoCounts, LoadReport, MAX_REPORTED_CONSUMERS, MAX_REPORTED_INODES, REPORT_EVERY, UsedInode,
@@ -32,7 +33,6 @@ use super::workload::{self, Membership};
 use crate::client::Client;
 use crate::client::guards::Guard;
 use crate::error::Error;
-use crate::locked;
 use crate::timing::PID_UNUSED_FOR;
 
 const SHARDS: usize = 32;
@@ -117,8 +117,7 @@ impl Load {
     pub(super) fn begin(&self, request: &Request<'_>, ino: Ino) -> Option<Meter> {
         let kind = kinds::of(&request.operation)?;
         let started = Instant::now();
-        let opener =
-            |handle| self.openers.read().unwrap_or_else(PoisonError::into_inner).get(&handle).cloned();
+        let opener = |handle| self.openers.read().get(&handle).cloned();
         let changed = match request.operation {
             Operation::CopyRange { to, .. } => opener(to).map(|(file, _)| file),
             Operation::SetLock { .. } | Operation::LSeek { .. } => None,
@@ -149,7 +148,7 @@ impl Load {
     /// Whether another user or job than that of `own` has a file open. It visits every handle.
     pub(super) fn is_open_for_others(&self, ino: Ino, own: &Tally) -> bool {
         let is_other = |tally: &Tally| tally.consumer.uid != own.consumer.uid || tally.job() != own.job();
-        let openers = self.openers.read().unwrap_or_else(PoisonError::into_inner);
+        let openers = self.openers.read();
         openers.values().any(|(file, tally)| *file == ino && is_other(tally))
     }
 
@@ -161,18 +160,18 @@ impl Load {
         work: impl FnOnce(&mut Thread) -> T,
     ) -> T {
         let shard = &self.threads[key.number as usize % SHARDS];
-        if let Some(thread) = locked(shard).get_mut(&key)
+        if let Some(thread) = shard.lock().get_mut(&key)
             && now.saturating_duration_since(thread.classified) < PID_UNUSED_FOR
         {
             return work(thread);
         }
         let Membership { workload, deadline } = classify(key.number).unwrap_or_default();
         let consumer = Consumer { uid: key.uid, workload };
-        let mut threads = locked(shard);
+        let mut threads = shard.lock();
         let known = threads.remove(&key).filter(|thread| thread.tally.consumer == consumer);
         let thread = known.unwrap_or_else(|| {
             let tally = Arc::new(Tally::new(consumer));
-            locked(&self.tallies).push(tally.clone());
+            self.tallies.lock().push(tally.clone());
             Thread { tally, classified: now, guard: None, queries: kinds::Queries::default() }
         });
         work(threads.entry(key).or_insert(Thread {
@@ -185,18 +184,18 @@ impl Load {
     /// Records the tally of the request that has opened a file.
     pub(super) fn opened(&self, handle: u64, ino: Ino, tally: Option<&Arc<Tally>>) {
         if let Some(tally) = tally {
-            self.openers.write().unwrap_or_else(PoisonError::into_inner).insert(handle, (ino, tally.clone()));
+            self.openers.write().insert(handle, (ino, tally.clone()));
         }
     }
 
     pub(super) fn closed(&self, handle: u64) {
-        self.openers.write().unwrap_or_else(PoisonError::into_inner).remove(&handle);
+        self.openers.write().remove(&handle);
     }
 
     /// Empties the tallies into the sums.
     fn collect(&self) -> MutexGuard<'_, Sums> {
-        let mut sums = locked(&self.sums);
-        locked(&self.tallies).retain(|tally| {
+        let mut sums = self.sums.lock();
+        self.tallies.lock().retain(|tally| {
             // A tally without another owner gets no further counts.
             let is_in_use = Arc::strong_count(tally) > 1;
             sums.add(&tally.consumer, tally.take());
@@ -224,7 +223,7 @@ impl Load {
     }
 
     pub(super) fn restore(&self, saved: Vec<(Task, IoCounts)>) {
-        let mut sums = locked(&self.sums);
+        let mut sums = self.sums.lock();
         saved.into_iter().for_each(|(task, counts)| sums.totals.add(task, counts));
     }
 
@@ -234,7 +233,7 @@ impl Load {
         loop {
             tokio::time::sleep(REPORT_EVERY).await;
             for shard in &self.threads {
-                locked(shard).retain(|_, thread| thread.classified.elapsed() < PID_UNUSED_FOR + REPORT_EVERY);
+                shard.lock().retain(|_, thread| thread.classified.elapsed() < PID_UNUSED_FOR + REPORT_EVERY);
             }
             let interval = std::mem::replace(&mut since, Instant::now()).elapsed();
             let report = self.settle(&client).take_report(interval);
@@ -280,7 +279,7 @@ mod tests {
         let flushes: Vec<_> =
             successor.save().iter().map(|(task, counts)| (task.job, counts.flushes)).collect();
         assert_eq!(flushes, [(1, 2), (3, 1), (4, 1)]);
-        assert_eq!(locked(&load.tallies).len(), 2, "the tally of job 1 is still listed");
+        assert_eq!(load.tallies.lock().len(), 2, "the tally of job 1 is still listed");
     }
 
     #[test]

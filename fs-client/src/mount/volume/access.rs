@@ -5,7 +5,8 @@
 //! | find a volume, list or measure its snapshots | all who can search the directory |
 //! | take a snapshot | root and the owner of the volume's root; all for a name that begins with `job-`, without a hold |
 //! | delete a snapshot | root and the user who took it |
-//! | hold or release a snapshot | root, and the owner of the volume's root if the owner took it |
+//! | hold or release a snapshot | root, and the owner of the volume's root if the owner took it or a running command reads it |
+//! | free or reserve the name `.snapshots` | root and the owner of the volume's root |
 //! | any other | root |
 //!
 //! 1. Only root gets a reply with paths below a volume's root, because no permission is checked along them (`tests`:
@@ -16,10 +17,11 @@
 use wire::id::Ino;
 use wire::meta::Name;
 use wire::meta::volume::{
-    NewSnapshot, SnapshotInfo, SnapshotRef, VolumeRejection, VolumeReply, VolumeRequest,
+    NewSnapshot, SnapshotInfo, SnapshotRef, VolumeRejection, VolumeReply, VolumeRequest, is_tag_of_command,
+    is_tag_of_undo,
 };
 use wire::status::FsError;
-use wire::version::SNAPSHOTS;
+use wire::version::Added;
 
 use super::{Allowed, VolumeError};
 use crate::client::Client;
@@ -38,9 +40,6 @@ pub(in crate::mount) struct User<'a> {
 impl User<'_> {
     /// Sends a request if the user may make it. A rejection is an error.
     pub(super) async fn request(self, mut request: VolumeRequest) -> Result<VolumeReply, VolumeError> {
-        if self.client.map().version() < SNAPSHOTS {
-            return Err(VolumeError::NotFinalized);
-        }
         if let VolumeRequest::Take(new) = &mut request {
             new.uid = self.uid;
         }
@@ -62,6 +61,11 @@ impl User<'_> {
         self.request(VolumeRequest::Delete(SnapshotRef { volume, id })).await.map(drop)
     }
 
+    /// Makes `.snapshots` an ordinary name below a volume's root.
+    pub(in crate::mount) async fn free_name(self, volume: Ino) -> Result<(), VolumeError> {
+        self.request(VolumeRequest::FreeName(Added((volume, true)))).await.map(drop)
+    }
+
     /// Refuses any user but root.
     pub(super) fn require_root(self) -> Result<(), VolumeError> {
         if self.uid == 0 { Ok(()) } else { Err(VolumeError::NotPermitted(Allowed::Root)) }
@@ -76,7 +80,13 @@ impl User<'_> {
                 Ok(())
             }
             V::Take(new) => self.require_owner(new.volume).await,
+            V::FreeName(Added((volume, _))) => self.require_owner(*volume).await,
             V::Delete(snapshot) => self.require_taker(*snapshot).await,
+            V::Hold(snapshot, tag) | V::Release(snapshot, tag)
+                if is_tag_of_command(tag) && !is_tag_of_undo(tag) =>
+            {
+                self.require_owner(snapshot.volume).await
+            }
             V::Hold(snapshot, _) | V::Release(snapshot, _) => {
                 self.require_owner(snapshot.volume).await?;
                 self.require_taker(*snapshot).await

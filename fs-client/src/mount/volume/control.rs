@@ -8,10 +8,10 @@
 //! 2. A change needs a handle that is open for writing, which the kernel refuses on a read-only mount (`tests`:
 //!    `read_only_mount_takes_and_deletes_no_snapshot`).
 
-use std::sync::Mutex;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use wire::id::Ino;
 use wire::meta::volume::VolumeRequest;
@@ -21,7 +21,6 @@ use super::VolumeError;
 use super::access::User;
 use super::messages::{Answer, Call, Outcome};
 use crate::client::blank_attr;
-use crate::locked;
 use crate::mount::kernel::Reply;
 use crate::saved::{Attachments, HandoverError, Span};
 
@@ -65,7 +64,7 @@ pub(in crate::mount) struct SavedControl {
 impl ControlHandle {
     pub(in crate::mount) fn save(&self, attachments: &mut Attachments) -> SavedControl {
         let ControlHandle { may_change, outcome } = self;
-        SavedControl { may_change: *may_change, outcome: attachments.add(&locked(outcome)) }
+        SavedControl { may_change: *may_change, outcome: attachments.add(&outcome.lock()) }
     }
 
     pub(in crate::mount) fn restore(
@@ -77,7 +76,7 @@ impl ControlHandle {
     }
 
     pub(in crate::mount) fn read(&self, offset: u64, size: u32) -> Bytes {
-        let outcome = locked(&self.outcome);
+        let outcome = self.outcome.lock();
         let within = |at: u64| at.min(outcome.len() as u64) as usize;
         outcome.slice(within(offset)..within(offset.saturating_add(size.into())))
     }
@@ -87,7 +86,7 @@ pub(in crate::mount) async fn run(user: User<'_>, dir: Ino, call: Call) -> Outco
     match call {
         // Any directory of a volume lists its snapshots.
         Call::Volume(VolumeRequest::Snapshots { .. }) => {
-            let volume = user.client.find_volume(dir).await?.unwrap_or(dir);
+            let volume = user.client.find_volume(dir).await?.map_or(dir, |volume| volume.root);
             user.request(VolumeRequest::Snapshots { volume }).await.map(Answer::Volume)
         }
         Call::Volume(request) => user.request(request).await.map(Answer::Volume),

@@ -39,11 +39,11 @@ pub enum VolumeError {
     #[error(transparent)]
     Rejected(#[from] VolumeRejection),
     /// The directory has no control file, or its mount does not know the request.
-    #[error("not a live directory of a Brickyard mount, or the mount runs an older release")]
+    #[error("not a live directory of a Brickyard mount")]
     Unsupported,
-    /// The cluster version has no snapshots.
-    #[error("the cluster has no snapshots until its upgrade is finalized; see `brickyard upgrade status`")]
-    NotFinalized,
+    /// No mount sends this. It keeps the numbers of the later variants.
+    #[error("the cluster has no snapshots")]
+    Retired,
     /// The mount shows only a directory below the volume's root.
     #[error("the root of the volume is outside this mount; use a mount that has it")]
     OutsideMount,
@@ -95,7 +95,7 @@ impl VolumeError {
             Self::Rejected(R::TooManySnapshots) | Self::TooManyJobSnapshots => Errno::DQUOT,
             Self::Rejected(R::ScheduledName) | Self::NotPermitted(_) => Errno::PERM,
             Self::Rejected(_) => Errno::INVAL,
-            Self::Unsupported | Self::NotFinalized | Self::OutsideMount => Errno::OPNOTSUPP,
+            Self::Unsupported | Self::Retired | Self::OutsideMount => Errno::OPNOTSUPP,
             Self::Failed { errno, .. } => Errno::from_raw_os_error(*errno),
             Self::Io(error) => Errno::from_io_error(error).unwrap_or(Errno::IO),
         }

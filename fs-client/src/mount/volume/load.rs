@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use rustix::io::Errno;
 use wire::meta::load::ClusterLoad;
-use wire::version::LOAD;
 
 use super::messages::{Answer, Call, Outcome};
 use super::space::refusal;
@@ -20,7 +19,7 @@ const DEADLINE: Duration = Duration::from_secs(5);
 /// The present load of the cluster that `dir` belongs to. Blocks.
 ///
 /// # Errors
-/// The directory is on no mount of this release, the upgrade is not finalized, or the leader does not answer
+/// The directory is on no Brickyard mount, or the leader does not answer
 /// within 5 s (`ETIMEDOUT`).
 pub fn cluster_load(dir: &Path) -> Result<ClusterLoad, VolumeError> {
     match Dir::open(dir)?.call(&Call::Load)? {
@@ -30,10 +29,6 @@ pub fn cluster_load(dir: &Path) -> Result<ClusterLoad, VolumeError> {
 }
 
 pub(super) async fn read(user: User<'_>) -> Outcome {
-    if user.client.map().version() < LOAD {
-        let text = "mounts report their load only after the upgrade to 0.4.0 is finalized; see `brickyard upgrade status`";
-        return Err(refusal(Errno::OPNOTSUPP, text));
-    }
     let paths_of = (user.uid != 0).then_some(user.uid);
     match tokio::time::timeout(DEADLINE, user.client.cluster_load(paths_of)).await {
         Ok(load) => Ok(Answer::Load(load?)),

@@ -19,6 +19,7 @@ pub(in crate::mount) const CONTROL_NAME: &[u8] = &[b'%'; MAX_NAME_BYTES + 1];
 /// A second name of each `.snapshots`. No stored name is as long, so none hides it.
 pub(in crate::mount) const LONG_SNAPSHOTS_NAME: &[u8] = &[b'@'; MAX_NAME_BYTES + 1];
 /// The volume's inode number. Only a snapshot directory has this attribute, so it tells one from a stored directory.
+/// Removing the attribute frees the name below the volume's root.
 pub(in crate::mount) const MARKER: &[u8] = b"user.brickyard.snapshots";
 
 /// A call about the directory that has the control file.
@@ -81,6 +82,13 @@ mod tests {
     fn diff(cursor_bytes: usize) -> Call {
         let (from, to, cursor) = (SnapshotId(3), SnapshotId(4), vec![7; cursor_bytes].into());
         Call::Volume(VolumeRequest::Diff(DiffRequest { volume: Ino(2), from, to, cursor }))
+    }
+
+    /// A command and a mount can be of different releases.
+    #[test]
+    fn calls_and_outcomes_are_pinned() {
+        let pinned = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("pinned");
+        wire::schema::assert_pinned(&pinned, "volume-control", wire::schema::Schema::add::<(Call, Outcome)>);
     }
 
     #[test]

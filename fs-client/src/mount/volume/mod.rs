@@ -34,6 +34,7 @@ use wire::meta::volume::{
     DiffPage, DiffRequest, Difference, NewSnapshot, SNAPSHOTS_NAME, Schedule, SnapshotInfo, SnapshotRef,
     VolumeInfo, VolumeRejection, VolumeReply, VolumeRequest,
 };
+use wire::version::Added;
 
 pub(super) use access::{JOB_PREFIX, User};
 pub(super) use control::{ControlHandle, SavedControl, controlled, look_up_control};
@@ -158,28 +159,21 @@ impl Volume {
         if info.root == root.ino { Ok(Volume { root, info }) } else { Err(VolumeRejection::NotVolume.into()) }
     }
 
-    /// Opens the volume that contains a live file or directory. `None` also on other filesystems, and where the mount or
-    /// the cluster has no snapshots.
+    /// Opens the volume that contains a live file or directory. `None` also on other filesystems.
     pub fn containing(path: &Path) -> Result<Option<Volume>, VolumeError> {
         let path = path.canonicalize()?;
         let dir = path.parent().filter(|_| !path.is_dir()).unwrap_or(&path);
         let info = match Dir::open(dir)?.volume() {
             Ok(info) => info,
-            Err(
-                VolumeError::Rejected(VolumeRejection::NotVolume)
-                | VolumeError::Unsupported
-                | VolumeError::NotFinalized,
-            ) => return Ok(None),
+            Err(VolumeError::Rejected(VolumeRejection::NotVolume) | VolumeError::Unsupported) => {
+                return Ok(None);
+            }
             Err(error) => return Err(error),
         };
         let top = top_of(dir, info.root)?;
         let root = Dir::open(top)?;
         if root.ino == info.root {
             return Volume::open(top).map(Some);
-        }
-        // A mount of 0.3.0 shows snapshots only in a volume's root.
-        if !root.shows_snapshots_as(LONG_SNAPSHOTS_NAME) {
-            return Err(VolumeError::OutsideMount);
         }
         Ok(Some(Volume { root, info }))
     }
@@ -227,11 +221,11 @@ impl Volume {
     }
 
     /// The relative path from any live directory of the volume to that directory in a snapshot. No stored entry can hide or
-    /// forge it. `is_raw` selects the view of [`Volume::raw_path`]. `None` on a mount of 0.3.0.
-    pub fn path_from_directory(&self, name: &Name, is_raw: bool) -> Option<PathBuf> {
+    /// forge it. `is_raw` selects the view of [`Volume::raw_path`].
+    pub fn path_from_directory(name: &Name, is_raw: bool) -> PathBuf {
         let raw = is_raw.then_some(RAW_NAME);
         let names = std::iter::once(LONG_SNAPSHOTS_NAME).chain(raw).chain([name.as_bytes()]);
-        self.root.shows_snapshots_as(LONG_SNAPSHOTS_NAME).then(|| names.map(OsStr::from_bytes).collect())
+        names.map(OsStr::from_bytes).collect()
     }
 
     fn below(&self, names: &[&[u8]]) -> PathBuf {
@@ -253,6 +247,11 @@ impl Volume {
         let request =
             VolumeRequest::Schedule { volume: self.root.ino, schedule, frees_early: frees_early.into() };
         self.whole()?.request(request).map(drop)
+    }
+
+    /// Sets [`VolumeInfo::is_name_free`]. Root and the owner of the volume's root may.
+    pub fn free_name(&self, is_free: bool) -> Result<(), VolumeError> {
+        self.whole()?.request(VolumeRequest::FreeName(Added((self.root.ino, is_free)))).map(drop)
     }
 
     /// Lists the snapshots, oldest first.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use rustix::io::Errno;
 use wire::id::{Ino, SnapshotId};
 use wire::meta::volume::{FamiliesRequest, SavedVersion, VolumeReply, VolumeRequest};
-use wire::version::{Added, SNAPSHOT_SPACE};
+use wire::version::Added;
 
 use super::messages::{Answer, Call, Outcome};
 use super::{User, Volume, VolumeError, invalid_reply};
@@ -40,10 +40,6 @@ pub(super) fn refusal(errno: Errno, text: &str) -> VolumeError {
 /// Measures one page of the volume that contains `dir`.
 pub(super) async fn measure(user: User<'_>, dir: Ino, from: SavedVersion) -> Outcome {
     let client = user.client;
-    if client.map().version() < SNAPSHOT_SPACE {
-        let text = "this needs a finalized upgrade to 0.4.0; see `brickyard upgrade status`";
-        return Err(refusal(Errno::OPNOTSUPP, text));
-    }
     if client.hides_files() {
         return Err(refusal(
             Errno::ACCESS,

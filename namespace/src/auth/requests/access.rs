@@ -47,6 +47,7 @@ fn role_allows(role: Role, request: &MetaRequest) -> bool {
             | C::Unreachable { .. }
             | C::Holdings { .. }
             | C::GrantStatus(_)
+            | C::ReportDevice(_)
             | C::ReplaceBrick { .. },
         ) => {
             matches!(role, Role::Brick | Role::Admin)
@@ -83,7 +84,9 @@ fn role_allows(role: Role, request: &MetaRequest) -> bool {
             wire::meta::LossReport::Checked { .. } => role == Role::Admin,
         },
         MetaRequest::Cluster(C::Load(request)) => client || matches!(request.0, LoadRequest::Read { .. }),
-        MetaRequest::Cluster(C::Credentials(CredentialRequest::Renew(_))) => true,
+        MetaRequest::Cluster(C::Credentials(CredentialRequest::Renew(_) | CredentialRequest::SetHost(_))) => {
+            true
+        }
         MetaRequest::Cluster(C::Credentials(_)) => role == Role::Admin,
         MetaRequest::Cluster(C::AddServer { .. }) => matches!(role, Role::Namespace | Role::Admin),
         MetaRequest::Cluster(C::TakeTurn(_)) => role == wire::host_token::HOST_ROLE,
@@ -239,7 +242,6 @@ impl Auth {
         self.ctx.to_status(check(&Guard {
             state: &*self.ctx.db,
             restrictions: peer.restrictions,
-            version: self.ctx.map().version(),
             is_open: &is_open,
             has_write_lease: &has_write_lease,
         }))

@@ -2,14 +2,16 @@
 
 use wire::id::NodeId;
 use wire::join::{MAX_HOST_BYTES, PublicKey};
-use wire::meta::{AuthorityText, ClusterReply, CredentialInfo, CredentialRequest};
+use wire::map::ClusterMap;
+use wire::meta::{AuthorityText, ClusterReply, ClusterStatus, CredentialInfo, CredentialRequest};
 use wire::net::{Holder, Peer, Restrictions, Role};
 use wire::status::Status;
-use wire::version::Added;
+use wire::version::{Added, VERDICT};
 
 use crate::auth::Auth;
 use crate::auth::replicated::{credentials, tokens};
 use crate::command::{NewToken, Op};
+use crate::error::Error;
 use crate::store::keys;
 use crate::txn::load;
 
@@ -40,6 +42,11 @@ impl Auth {
                 let token = NewToken { hash, role: Role::Client, ttl_s, uses, purpose: Default::default() };
                 self.create_token(token, restrictions).await
             }
+            CredentialRequest::SetHost(Added(host)) => {
+                let Peer { identity, restrictions, expires_s, .. } = *peer;
+                let holder = Holder { identity, restrictions, expires_s };
+                self.ctx.propose(Op::RecordCredential(info(holder, &host))).await.map(|_| ClusterReply::Done)
+            }
             CredentialRequest::ListTokens(_) => {
                 self.ctx.log.read_barrier().await?;
                 let all = tokens::list(&*self.ctx.db, self.steady_now());
@@ -51,6 +58,30 @@ impl Auth {
                 Ok(ClusterReply::Done)
             }
         }
+    }
+
+    /// See [`ClusterStatus::expiring`].
+    pub(crate) fn expiring(&self, map: &ClusterMap) -> Result<Vec<CredentialInfo>, Error> {
+        if map.version() < VERDICT || self.ctx.config.authority.is_none() {
+            return Ok(Vec::new());
+        }
+        let mut all: Vec<CredentialInfo> = Vec::new();
+        loop {
+            let page = credentials::list(&*self.ctx.db, all.last().map(|last| last.node))?;
+            if page.is_empty() {
+                break;
+            }
+            all.extend(page);
+        }
+        // `brickyard init` issues this server's credential before there is a register.
+        let own = info(self.ctx.net.holder(), "");
+        if all.iter().all(|known| known.node != own.node) {
+            all.push(own);
+        }
+        let now_s = self.ctx.wall_now().secs;
+        let notice = now_s..now_s + ClusterStatus::EXPIRY_NOTICE_S;
+        all.retain(|known| notice.contains(&known.expires_s) && !map.revoked.contains(&known.node));
+        Ok(all)
     }
 
     /// Signs a certificate and registers it.
@@ -70,7 +101,7 @@ impl Auth {
         Ok(certificate)
     }
 
-    /// Registers the caller's credential if it is unknown: 0.1.0 or a holder of the authority's key has issued it.
+    /// Registers the caller's credential if it is unknown: a holder of the authority's key can issue one by itself.
     pub(crate) async fn register_caller(&self, peer: &Peer, host: &str) {
         let Peer { identity, restrictions, expires_s, .. } = *peer;
         self.register_if_unknown(Holder { identity, restrictions, expires_s }, host).await;

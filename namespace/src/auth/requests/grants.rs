@@ -16,7 +16,7 @@ use wire::meta::volume::{SnapshotQuery, SnapshotRef};
 use wire::meta::{ClusterReply, FsReply, FsRequest};
 use wire::net::Peer;
 use wire::status::Status;
-use wire::version::{ACCESS_GRANTS, Added};
+use wire::version::Added;
 
 use crate::auth::Auth;
 use crate::auth::restrictions::require_unshared;
@@ -120,7 +120,7 @@ impl Auth {
     ) -> Result<GrantClaims, Status> {
         let map = self.ctx.map();
         // The access check has not looked at the file for a client without restrictions.
-        if map.version() < ACCESS_GRANTS || !peer.restrictions.hides_files() {
+        if !peer.restrictions.hides_files() {
             return Err(Status::Malformed);
         }
         let scope =

@@ -14,13 +14,12 @@ use crate::bricks::chain::pools::loses_data;
 use crate::command::{NewToken, Op, Outcome};
 use crate::config::{MAX_TOKEN_TTL_S, MAX_TOKEN_USES};
 use crate::store::keys;
-use crate::sync::lock;
 use crate::txn::load;
 
 impl Auth {
     /// The current time for the expiry of tokens. It never goes back.
     pub(crate) fn steady_now(&self) -> Timestamp {
-        lock(&self.clock).now(self.ctx.wall_now(), Instant::now())
+        self.clock.lock().now(self.ctx.wall_now(), Instant::now())
     }
 
     /// Creates a join token.

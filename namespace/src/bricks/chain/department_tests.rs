@@ -128,18 +128,6 @@ impl Department {
     }
 }
 
-#[test]
-fn department_repairs_lost_disks_and_servers() {
-    // The soak tier adds three copies.
-    let most_copies = if std::env::var_os("BRICKYARD_FULL_SIZE").is_some() { 3 } else { 2 };
-    for copies in 2..=most_copies {
-        let site = Department::build(copies);
-        assert!(wire::codec::encode(&site.map).unwrap().len() < (wire::meta::MAX_MAP_BYTES / 8) as usize);
-        lose_disks_at_88_percent(site.clone());
-        lose_a_server_at_80_percent(site);
-    }
-}
-
 fn lose_disks_at_88_percent(mut site: Department) {
     site.fill(88);
     site.rebalance_if_uneven();
@@ -174,5 +162,21 @@ fn lose_a_server_at_80_percent(mut site: Department) {
     for (free_bytes, too_full) in [(needed, [].as_slice()), (needed - 1, &[PoolId::DEFAULT])] {
         facts.space.values_mut().for_each(|space| space.free_bytes = free_bytes);
         assert_eq!(too_full_to_repair(&site.map, &site.desired, &facts), too_full);
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn department_repairs_lost_disks_and_servers() {
+        // The soak tier adds three copies.
+        let most_copies = if std::env::var_os("BRICKYARD_FULL_SIZE").is_some() { 3 } else { 2 };
+        for copies in 2..=most_copies {
+            let site = Department::build(copies);
+            assert!(wire::codec::encode(&site.map).unwrap().len() < (wire::meta::MAX_MAP_BYTES / 8) as usize);
+            lose_disks_at_88_percent(site.clone());
+            lose_a_server_at_80_percent(site);
+        }
     }
 }

@@ -5,10 +5,11 @@
 
 use std::collections::BTreeMap;
 
+use crate::gates::KEPT_HOSTS;
 use wire::id::{BrickId, ChainId};
 use wire::map::{BrickInfo, ClusterMap, Group, Pool};
 use wire::meta::{DesiredState, PoolRejection};
-use wire::version::{Added, KEPT_HOSTS};
+use wire::version::Added;
 
 /// The hosts that data on these bricks survives, if any `needed` of them can supply it.
 fn survived(map: &ClusterMap, bricks: impl Iterator<Item = BrickId>, needed: u8) -> Option<u8> {

@@ -635,7 +635,15 @@ impl<'a> Planner<'a> {
             let needed_bytes = self.size_of(chain);
             return Some(RepairObstacle::NoSpace { free_bytes: most_bytes.unwrap_or(0), needed_bytes });
         }
-        (!others().any(|b| self.is_up(b) && self.has_space(b, chain))).then_some(RepairObstacle::BricksDown)
+        let with_space = || others().filter(|b| self.has_space(*b, chain));
+        let is_in_maintenance = |b| self.map.is_alive(b) && self.desired.maintenance.contains(self.host(b));
+        if with_space().any(|b| self.is_up(b)) {
+            None
+        } else if self.map.version() >= wire::version::VERDICT && with_space().any(is_in_maintenance) {
+            Some(RepairObstacle::Maintenance(wire::version::Added(())))
+        } else {
+            Some(RepairObstacle::BricksDown)
+        }
     }
 
     /// The chains that lack a replica and cannot get one.

@@ -30,7 +30,6 @@ pub fn brick(id: u32, host: u32) -> BrickInfo {
 /// A map with one brick for each element of `hosts`, and no chains.
 pub fn bricks(hosts: &[u32], replicas: u8) -> ClusterMap {
     let mut map = ClusterMap::new(ClusterId([1; 16]), replicas);
-    map.raise_version(wire::version::KEPT_HOSTS);
     for (id, host) in (0..).zip(hosts) {
         map.bricks.insert(BrickId(id), brick(id, *host));
     }

@@ -22,7 +22,6 @@ pub fn coded(data: u8, parity: u8, per_host: u8) -> Redundancy {
 /// Adds a pool with the chains that are due.
 pub fn add_pool(map: &mut ClusterMap, disks: Option<&str>, redundancy: Redundancy) -> PoolId {
     let id = PoolId(map.pools.last.0 + 1);
-    map.raise_version(wire::version::POOLS);
     map.pools.last = id;
     map.pools.records.insert(id, PoolRecord::new(id, format!("p{id}"), disks.map(str::to_owned), redundancy));
     grow(map, &DesiredState::new(1));

@@ -6,10 +6,10 @@
 
 use std::collections::BTreeMap;
 
+use crate::gates::{LOSS_DETECTION, POOLS};
 use wire::id::{BrickId, ChainId, MapEpoch, PoolId};
 use wire::map::{BrickInfo, Chain, ClusterMap, MAX_COPIES, Pool, Redundancy, ReplicaState};
 use wire::meta::{MAX_CLASS_NAME_BYTES, PoolRejection};
-use wire::version::{LOSS_DETECTION, POOLS};
 
 use super::{groups, has_only_complete_copy};
 

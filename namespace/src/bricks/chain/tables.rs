@@ -30,6 +30,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use wire::id::{BrickId, ChainId, PoolId};
 use wire::layout::TableVersion;
 use wire::map::{Chain, ClusterMap, Pool, ReplicaState};
+use wire::meta::MIN_FREE_BYTES;
 
 use crate::bricks::chain::plan::Space;
 
@@ -45,12 +46,6 @@ const COMPACT_TABLES: usize = 1 << 14;
 const COMPACT_ENTRIES: usize = 1 << 17;
 /// A pool other than `default` has the limits on entries divided by this.
 const POOL_DIVISOR: usize = 8;
-/// A brick closes when less than its size divided by this is free. It reopens with that much more.
-const CLOSE_DIVISOR: u64 = 32;
-/// A brick also closes below this many free bytes, which a fast link fills in a second or two.
-const MIN_FREE_BYTES: u64 = 2 << 30;
-/// Caps [`MIN_FREE_BYTES`] at the brick's size divided by this.
-const MIN_FREE_DIVISOR: u64 = 4;
 
 /// The forms that a new table may have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,9 +76,7 @@ pub fn is_low_on_space(space: &Space) -> bool {
 /// Whether a brick has space for new files, if `min_free_bytes` are to stay free. `is_open` means that it takes new
 /// files now.
 fn has_space(space: &Space, min_free_bytes: u64, is_open: bool) -> bool {
-    let size = space.total_bytes.max(space.disk_bytes);
-    let closes_below = (size / CLOSE_DIVISOR).max(min_free_bytes.min(size / MIN_FREE_DIVISOR));
-    space.free_bytes >= closes_below + if is_open { 0 } else { size / CLOSE_DIVISOR }
+    wire::meta::has_space(space.total_bytes.max(space.disk_bytes), space.free_bytes, min_free_bytes, is_open)
 }
 
 /// The chains of a pool that could take new files if they had space (invariant 6).

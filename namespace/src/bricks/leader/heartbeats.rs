@@ -23,7 +23,6 @@ use wire::id::{BootId, BrickId, ChainId, MapEpoch};
 use wire::map::{BrickInfo, Chain, ClusterMap, ReplicaState};
 use wire::meta::{BrickReport, DesiredState};
 use wire::net::Peer;
-use wire::version::DISK_HEALTH;
 
 use super::shared_disks;
 
@@ -204,10 +203,6 @@ impl Heartbeats {
     /// The dead bricks that are expected back: they have stopped cleanly, or with their whole host. A brick that has
     /// reported the failure of its disk is not among them.
     pub fn restarting(&self, map: &ClusterMap) -> BTreeSet<BrickId> {
-        // An older status cannot name them.
-        if map.version() < DISK_HEALTH {
-            return BTreeSet::new();
-        }
         let is_expected = |info: &&BrickInfo| {
             let Some(record) = self.record.get(&info.id) else { return false };
             let has_failed = record.report.as_ref().is_some_and(|report| report.failed.is_some());
@@ -650,7 +645,6 @@ mod tests {
         let minutes_until_lost = |prepare: &dyn Fn(&mut Heartbeats, &mut ClusterMap, &mut DesiredState)| {
             let mut heartbeats = Heartbeats::new(DEAD, GRACE);
             let mut map = map();
-            map.raise_version(DISK_HEALTH);
             let mut desired = DesiredState::new(0);
             map.bricks.get_mut(&brick).unwrap().alive = false;
             prepare(&mut heartbeats, &mut map, &mut desired);

@@ -13,8 +13,8 @@ pub mod suspects;
 pub mod throttle;
 
 use std::collections::BTreeSet;
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use tokio::sync::{Notify, RwLock, mpsc, watch};
 use tokio::time::Instant;
 use wire::id::{BrickId, ChainEpoch, ChainId, Ino};
@@ -29,7 +29,6 @@ use crate::bricks::leader::slow_disks::SlowDisks;
 use crate::bricks::leader::suspects::Suspects;
 use crate::command::effects::Effects;
 use crate::config::Config;
-use crate::sync::lock;
 
 /// The tables and signals that the requests and loops of [`crate::bricks`] share.
 pub struct State {
@@ -118,14 +117,14 @@ impl State {
     }
 
     pub(super) fn reset(&self, config: &Config, first_number: u64) {
-        *lock(&self.partitions) = Partitions::default();
-        *lock(&self.suspects) = Suspects::default();
-        *lock(&self.slow_disks) = SlowDisks::default();
-        *lock(&self.piggyback) = PiggybackQueue::after(first_number);
-        *lock(&self.rejections) = Rejections::default();
+        *self.partitions.lock() = Partitions::default();
+        *self.suspects.lock() = Suspects::default();
+        *self.slow_disks.lock() = SlowDisks::default();
+        *self.piggyback.lock() = PiggybackQueue::after(first_number);
+        *self.rejections.lock() = Rejections::default();
         // Another leader may have admitted a disk below the mark that it reported in this server's previous term.
-        *lock(&self.high_water) = ReportedMarks::default();
-        *lock(&self.heartbeats) = Heartbeats::new(config.brick_dead_after, config.brick_grace);
+        *self.high_water.lock() = ReportedMarks::default();
+        *self.heartbeats.lock() = Heartbeats::new(config.brick_dead_after, config.brick_grace);
     }
 }
 

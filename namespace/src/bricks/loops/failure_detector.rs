@@ -20,7 +20,6 @@ use crate::bricks::Bricks;
 use crate::bricks::chain::would_resolve_partition;
 use crate::command::Op;
 use crate::command::bricks::{Incarnation, PartitionVerdict};
-use crate::sync::lock;
 
 /// The leader notices processes that end together within this time.
 const SAME_FAILURE_WINDOW: Duration = Duration::from_millis(50);
@@ -28,7 +27,7 @@ const SAME_FAILURE_WINDOW: Duration = Duration::from_millis(50);
 /// The bricks whose connection has closed and whose address refuses a probe.
 async fn ended(bricks: &Bricks) -> BTreeSet<Incarnation> {
     let map = bricks.ctx.map();
-    let disconnected = lock(&bricks.leader.heartbeats).disconnected(&map);
+    let disconnected = bricks.leader.heartbeats.lock().disconnected(&map);
     let mut probes = JoinSet::new();
     for (brick, boot) in disconnected {
         let Some(to) = map.endpoint_of(brick).copied() else { continue };
@@ -40,7 +39,7 @@ async fn ended(bricks: &Bricks) -> BTreeSet<Incarnation> {
         bricks.ctx.metrics.probed();
         let Ok((brick, boot, Probed::Refused)) = probed else { continue };
         // The brick may have sent a heartbeat during the probe.
-        if lock(&bricks.leader.heartbeats).disconnected(&bricks.ctx.map()).contains(&(brick, boot)) {
+        if bricks.leader.heartbeats.lock().disconnected(&bricks.ctx.map()).contains(&(brick, boot)) {
             ended.insert((brick, boot));
         }
     }
@@ -52,7 +51,7 @@ pub(super) async fn propose_dead(bricks: &Bricks, incarnations: &[Incarnation]) 
     bricks.store_high_water().await;
     for (brick, _) in incarnations {
         bricks.ctx.metrics.brick_died();
-        lock(&bricks.leader.heartbeats).record_death(*brick, Instant::now());
+        bricks.leader.heartbeats.lock().record_death(*brick, Instant::now());
     }
     if let Err(status) = bricks.ctx.propose(Op::BricksDead(incarnations.to_vec())).await {
         warn!(?incarnations, %status, "could not declare bricks dead; retrying");
@@ -65,16 +64,16 @@ pub(crate) async fn declare_dead(bricks: &Bricks, now: Instant) {
         sleep(SAME_FAILURE_WINDOW).await;
         ended.extend(self::ended(bricks).await);
     }
-    let any_overdue = !lock(&bricks.leader.heartbeats).nearly_expired(&bricks.ctx.map(), now).is_empty();
+    let any_overdue = !bricks.leader.heartbeats.lock().nearly_expired(&bricks.ctx.map(), now).is_empty();
     if any_overdue && bricks.ctx.log.read_lease().await.is_err() {
         // This server is the one that is partitioned.
-        lock(&bricks.leader.heartbeats).reprieve(Instant::now());
+        bricks.leader.heartbeats.lock().reprieve(Instant::now());
         return;
     }
     let map = bricks.ctx.map();
     let mut dead = ended.clone();
     {
-        let mut heartbeats = lock(&bricks.leader.heartbeats);
+        let mut heartbeats = bricks.leader.heartbeats.lock();
         dead.extend(heartbeats.expired(&map, now));
         if dead.is_empty() || should_defer(&map, &dead, &heartbeats.nearly_expired(&map, now)) {
             return;
@@ -105,8 +104,11 @@ fn should_defer(map: &ClusterMap, dead: &BTreeSet<Incarnation>, nearly_expired: 
 /// Stops one brick from serving for each head that cannot reach a live replica.
 pub(crate) async fn resolve_partitions(bricks: &Bricks, now: Instant) {
     let verdicts = {
-        let heartbeats = lock(&bricks.leader.heartbeats);
-        lock(&bricks.leader.partitions)
+        let heartbeats = bricks.leader.heartbeats.lock();
+        bricks
+            .leader
+            .partitions
+            .lock()
             .verdicts(now, |(brick, boot), then| heartbeats.has_heartbeat_after(brick, boot, then))
     };
     let map = bricks.ctx.map();

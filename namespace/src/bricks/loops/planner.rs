@@ -19,12 +19,12 @@ use crate::bricks::chain::plan::{Facts, Space, plan};
 use crate::bricks::chain::tables::{self, Choice, Forms};
 use crate::bricks::leader::quiesce::{MAX_QUIESCE_TRUNCATIONS, Quiescer};
 use crate::bricks::loops::rebalancing::Trigger;
+use crate::bricks::loops::second_copy;
 use crate::bricks::replicated::membership::is_rejoining;
 use crate::command::bricks::{ChainStep, PoolOp, RebuildStep};
 use crate::command::{Op, Outcome};
 use crate::context::stop::{Stop, stopped};
 use crate::error::Error;
-use crate::sync::lock;
 
 /// Runs until the leader term ends.
 pub async fn run(bricks: Arc<Bricks>, mut stop: Stop) {
@@ -69,11 +69,12 @@ async fn pass(
     };
     let _quiesce = if blocked.is_empty() { None } else { Some(quiescer.begin(bricks, &blocked).await?) };
     let (map, desired) = bricks.map_and_desired_state()?;
-    lock(&bricks.leader.heartbeats).forget_removed(&map);
+    bricks.leader.heartbeats.lock().forget_removed(&map);
     let facts = bricks.facts(&map, &desired)?;
     for pool in map.all_pools().filter(|pool| pool.redundancy.code().is_none()) {
         update_layout(bricks, (&map, &pool), &facts, in_grace).await;
     }
+    second_copy::check(bricks, &map, &desired).await;
     if in_grace {
         return Ok(());
     }

@@ -12,13 +12,12 @@ use tracing::{info, warn};
 use wire::id::BrickId;
 use wire::map::ClusterMap;
 use wire::meta::DesiredState;
-use wire::version::{Added, SMALL_CHAINS};
+use wire::version::Added;
 
 use crate::bricks::Bricks;
 use crate::bricks::chain::plan::{Facts, is_uneven};
 use crate::bricks::chain::{growth, is_settled};
 use crate::command::Op;
-use crate::sync::lock;
 
 /// How long a rebalance that the administrator has stopped does not begin again by itself.
 const STOPPED_FOR: Duration = Duration::from_secs(24 * 3600);
@@ -44,7 +43,10 @@ impl Trigger {
             return;
         }
         self.compared = Instant::now();
-        let is_stopped = lock(&bricks.leader.stopped_rebalance)
+        let is_stopped = bricks
+            .leader
+            .stopped_rebalance
+            .lock()
             .as_ref()
             .is_some_and(|stopped| stopped.at.elapsed() < STOPPED_FOR);
         let may_begin = !desired.rebalancing && !*desired.manual_rebalancing && !is_stopped;
@@ -66,8 +68,7 @@ impl Trigger {
 
     fn is_due(&mut self, bricks: &Bricks, map: &ClusterMap) -> bool {
         let live = map.bricks.values().filter(|brick| brick.alive).map(|brick| brick.id).collect();
-        // The wait after a finalization lets the administrator switch rebalancing off.
-        if live != self.live || map.version() < SMALL_CHAINS {
+        if live != self.live {
             self.live = live;
             self.changed = Instant::now();
             return false;

@@ -17,7 +17,6 @@ use crate::bricks::chain::{self, groups, plan};
 use crate::bricks::loops::suspects::take_out;
 use crate::context::stop::{Stop, stopped};
 use crate::error::Error;
-use crate::sync::lock;
 
 /// A disk is evicted when it has been slow for this many times [`crate::Config::slow_after`].
 const EVICT_FACTOR: u32 = 6;
@@ -44,22 +43,22 @@ pub async fn run(bricks: Arc<Bricks>, mut stop: Stop) {
 async fn pass(bricks: &Bricks, named: &mut BTreeSet<BrickId>) -> Result<(), Error> {
     let map = bricks.ctx.map();
     let reports = bricks.heartbeats().reports();
-    lock(&bricks.leader.slow_disks).update(&map, &reports, Instant::now());
+    bricks.leader.slow_disks.lock().update(&map, &reports, Instant::now());
     log_changes(bricks, named);
     let long =
-        lock(&bricks.leader.slow_disks).slow_for(bricks.ctx.config.slow_after * EVICT_FACTOR, Instant::now());
+        bricks.leader.slow_disks.lock().slow_for(bricks.ctx.config.slow_after * EVICT_FACTOR, Instant::now());
     let is_evicting = long.iter().any(|disk| disk.is_evicted && map.is_alive(disk.brick));
     for disk in long.iter().filter(|disk| !disk.is_evicted && !is_evicting) {
         if can_replace(bricks, disk.brick)? {
             warn!(brick = %disk.brick, "a brick's disk stays slow; its chains move to other bricks");
-            lock(&bricks.leader.slow_disks).evict(disk.brick);
+            bricks.leader.slow_disks.lock().evict(disk.brick);
             break;
         }
     }
-    let evicted = lock(&bricks.leader.slow_disks).evicted();
+    let evicted = bricks.leader.slow_disks.lock().evicted();
     for (brick, boot) in evicted {
         if is_needed(&map, brick) {
-            lock(&bricks.leader.slow_disks).forget(brick);
+            bricks.leader.slow_disks.lock().forget(brick);
         } else if map.is_alive(brick) {
             take_out(bricks, (brick, boot), "has a slow disk").await;
         }

@@ -23,7 +23,6 @@ use crate::bricks::loops::failure_detector::propose_dead;
 use crate::command::Op;
 use crate::command::bricks::Incarnation;
 use crate::context::stop::{Stop, stopped};
-use crate::sync::lock;
 
 /// The number of other bricks that the leader probes to test its own network.
 const CONTROL_PROBES: usize = 8;
@@ -52,7 +51,7 @@ pub async fn run(bricks: Arc<Bricks>, mut stop: Stop) {
 /// Probes all suspects, and demotes the unreachable ones. Returns whether there was any suspect.
 async fn round(bricks: &Arc<Bricks>) -> bool {
     let map = bricks.ctx.map();
-    let suspects = lock(&bricks.leader.suspects).next_probes(&map, Instant::now());
+    let suspects = bricks.leader.suspects.lock().next_probes(&map, Instant::now());
     if suspects.is_empty() {
         return false;
     }
@@ -65,9 +64,9 @@ async fn round(bricks: &Arc<Bricks>) -> bool {
     while let Some(done) = probes.join_next().await {
         // A probe that panicked has no result.
         let Ok((incarnation, begun, answers)) = done else { continue };
-        lock(&bricks.leader.suspects).record_probe(incarnation, begun, answers);
+        bricks.leader.suspects.lock().record_probe(incarnation, begun, answers);
     }
-    let unreachable = lock(&bricks.leader.suspects).unreachable(Instant::now());
+    let unreachable = bricks.leader.suspects.lock().unreachable(Instant::now());
     if !unreachable.is_empty()
         && !bricks.ctx.is_rolled_back()
         && reaches_another(bricks, &map, &unreachable).await
@@ -122,7 +121,7 @@ pub(super) async fn take_out(bricks: &Bricks, (brick, boot): Incarnation, fault:
     // The brick must learn that it is leaving. Its heartbeat confirms that it has the new map.
     let deadline = Instant::now() + bricks.ctx.config.brick_dead_after;
     let mut events = bricks.leader.heartbeat_events.subscribe();
-    while !lock(&bricks.leader.heartbeats).having_map(&bricks.ctx.map()).contains(&brick) {
+    while !bricks.leader.heartbeats.lock().having_map(&bricks.ctx.map()).contains(&brick) {
         match timeout_at(deadline, events.changed()).await {
             Ok(Ok(())) => {}
             _ => return,

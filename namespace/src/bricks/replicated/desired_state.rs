@@ -159,7 +159,32 @@ pub fn order(txn: &mut Txn<'_>, order: &Order) -> TxnResult<Option<BrickRejectio
             *txn.change_map().io_limits = limits;
             Ok(None)
         }
+        Order::Accept(Added(finding)) => {
+            let mut desired = load(txn)?;
+            desired.accepted.insert(finding.clone());
+            if finding.len() > DesiredState::MAX_FINDING_BYTES
+                || desired.accepted.len() > DesiredState::MAX_ACCEPTED
+            {
+                return Err(Status::Malformed.into());
+            }
+            store(txn, &desired).map(|()| None)
+        }
+        Order::EndAcceptance(Added(finding)) => {
+            let mut desired = load(txn)?;
+            desired.accepted.remove(finding);
+            store(txn, &desired).map(|()| None)
+        }
+        Order::AwaitSecondDisk(_) => await_second_disk(txn, txn.map.replicas == 1).map(|()| None),
     }
+}
+
+/// Sets [`DesiredState::awaits_second_disk`].
+pub fn await_second_disk(txn: &mut Txn<'_>, awaits: bool) -> TxnResult<()> {
+    let desired = load(txn)?;
+    if *desired.awaits_second_disk == awaits {
+        return Ok(());
+    }
+    store(txn, &DesiredState { awaits_second_disk: awaits.into(), ..desired })
 }
 
 /// Why the other bricks could not hold the chains of this one.
@@ -194,7 +219,7 @@ pub fn remove(txn: &mut Txn<'_>, brick: BrickId, force: bool) -> TxnResult<Optio
         let sole = super::losses::sole_copies(txn, &txn.map, brick)?;
         expendable.retain(|id| !sole.contains(id));
         // Below that version, a replica leaves only a chain that serves.
-        let needs_head = txn.map.version() < wire::version::LOSS_DETECTION;
+        let needs_head = txn.map.version() < crate::gates::LOSS_DETECTION;
         let is_needed = |chain: &&wire::map::Chain| {
             chain::has_only_complete_copy(chain, brick) || (needs_head && chain.head().is_none())
         };

@@ -6,10 +6,10 @@
 //!    (`outdated_replica_continues_with_a_gap`).
 //! 3. A check clears only the evidence that existed at its start (`check_clears_only_what_it_has_examined`).
 
+use crate::gates::LOSS_DETECTION;
 use wire::id::{BrickId, ChainId, MapEpoch, PoolId};
 use wire::map::{Chain, ClusterMap, Epochs, MissedWrites, ReplicaState};
 use wire::meta::{Loss, LossReport};
-use wire::version::LOSS_DETECTION;
 
 use crate::bricks::chain::{self, pools};
 use crate::bricks::replicated::membership;

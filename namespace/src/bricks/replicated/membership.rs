@@ -8,7 +8,7 @@ use wire::id::{BootId, BrickId, ChainEpoch, ChainId, PoolId, StoreId};
 use wire::map::{BrickInfo, Chain, ClusterMap, ReplicaState};
 use wire::meta::{BrickRegistration, BrickRejection};
 use wire::status::Status;
-use wire::version::Since;
+use wire::version::{HOST_EVENTS, Since};
 
 use crate::bricks::chain::tables::{self, Choice, Forms};
 use crate::bricks::chain::{self, NotSynced, Replaced, growth, pools};
@@ -115,6 +115,9 @@ pub fn register(
     if is_new_disk {
         check_replacement(txn, &txn.map, brick)?;
     }
+    if txn.map.version() >= HOST_EVENTS {
+        follow_rename(txn, &before, &info(brick))?;
+    }
     txn.change_map().bricks.insert(id, info(brick));
     high_water::consume_force_admit(txn, id)?;
     if is_new_disk {
@@ -132,6 +135,19 @@ pub fn register(
         }
     }
     grow(txn)
+}
+
+/// Keeps a host in maintenance when it gets another name. A brick at another address may have moved to another host.
+fn follow_rename(txn: &mut Txn<'_>, before: &BrickInfo, now: &BrickInfo) -> TxnResult<()> {
+    if before.host == now.host || before.endpoint != now.endpoint {
+        return Ok(());
+    }
+    let mut desired = desired_state::load(txn)?;
+    if desired.maintenance.contains(&before.host) {
+        desired.maintenance.insert(now.host.clone());
+        desired_state::store(txn, &desired)?;
+    }
+    Ok(())
 }
 
 /// Applies the replacement of a brick's disk to its chains.

@@ -117,6 +117,9 @@ pub fn set(
     };
     redundancy.map_or(Ok(()), pools::check_redundancy)?;
     disks.and_then(Option::as_deref).map_or(Ok(()), pools::check_name)?;
+    if pool.id == PoolId::DEFAULT && copies.is_some() {
+        desired_state::await_second_disk(txn, false)?;
+    }
     let redundancy = redundancy.unwrap_or(pool.redundancy);
     let disks = disks.map_or(pool.disks, Option::as_deref);
     if (redundancy, disks) == (pool.redundancy, pool.disks) {

@@ -15,11 +15,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::gates::LAYERS;
 use wire::id::{BrickId, ChainId, Ino};
 use wire::layer::Placement;
 use wire::map::{Chain, ClusterMap, ReplicaState};
 use wire::meta::FileKind;
-use wire::version::LAYERS;
 
 use crate::bricks::replicated::membership;
 use crate::command::bricks::{PurgeAck, TruncationAck};

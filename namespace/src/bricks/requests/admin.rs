@@ -8,7 +8,6 @@ use wire::status::Status;
 use crate::bricks::Bricks;
 use crate::bricks::leader::StoppedRebalance;
 use crate::command::Op;
-use crate::sync::lock;
 
 impl Bricks {
     /// Adds bricks.
@@ -22,7 +21,7 @@ impl Bricks {
         let map = self.ctx.map();
         let moving = map.chains.values().filter(|chain| chain.syncing().next().is_some());
         let moves = moving.map(|chain| (chain.id, chain.epoch)).collect();
-        *lock(&self.leader.stopped_rebalance) = (!on).then(|| StoppedRebalance { at: Instant::now(), moves });
+        *self.leader.stopped_rebalance.lock() = (!on).then(|| StoppedRebalance { at: Instant::now(), moves });
         self.ctx.propose_admin(Op::Rebalance { on }).await
     }
 
@@ -47,7 +46,7 @@ impl Bricks {
             // The chains are checked here too, because the brick may leave its last one before the state machine
             // applies the command.
             let chains: Vec<ChainId> = map.chains_of(brick).map(|chain| chain.id).collect();
-            let rejection = match (chains.is_empty(), lock(&self.leader.heartbeats).chunks(brick, info.boot))
+            let rejection = match (chains.is_empty(), self.leader.heartbeats.lock().chunks(brick, info.boot))
             {
                 (true, Some(0)) => None,
                 (true, chunks) => Some(BrickRejection::HandoffPending(chunks)),

@@ -7,7 +7,6 @@ use tokio::time::{Instant, timeout, timeout_at};
 use wire::id::BrickId;
 
 use crate::bricks::Bricks;
-use crate::sync::lock;
 
 /// The longest pause between two checks for an awaited brick.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -18,7 +17,7 @@ pub(crate) async fn until_all_reported(bricks: &Bricks) {
     let mut events = bricks.leader.heartbeat_events.subscribe();
     loop {
         events.borrow_and_update();
-        if lock(&bricks.leader.heartbeats).all_reported(&bricks.ctx.map()) {
+        if bricks.leader.heartbeats.lock().all_reported(&bricks.ctx.map()) {
             return;
         }
         match timeout_at(grace, events.changed()).await {
@@ -35,7 +34,7 @@ impl Bricks {
         let until = Instant::now() + self.ctx.config.brick_grace + self.ctx.config.brick_dead_after;
         let mut events = self.leader.heartbeat_events.subscribe();
         while Instant::now() < until
-            && lock(&self.leader.heartbeats).awaiting_heartbeat(&self.ctx.map()).contains(&brick)
+            && self.leader.heartbeats.lock().awaiting_heartbeat(&self.ctx.map()).contains(&brick)
             && !matches!(timeout(POLL_INTERVAL, events.changed()).await, Ok(Err(_)))
         {}
     }
@@ -48,7 +47,7 @@ impl Bricks {
         loop {
             events.borrow_and_update();
             let reported: BTreeSet<BrickId> =
-                lock(&self.leader.heartbeats).reports().into_iter().map(|(brick, _)| brick).collect();
+                self.leader.heartbeats.lock().reports().into_iter().map(|(brick, _)| brick).collect();
             let is_known =
                 self.ctx.map().bricks.values().all(|info| !info.alive || reported.contains(&info.id));
             // A brick that has not reported by then is about to be declared dead.

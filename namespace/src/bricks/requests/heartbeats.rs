@@ -14,7 +14,6 @@ use wire::status::Status;
 use crate::bricks::Bricks;
 use crate::bricks::replicated::high_water::stored_marks;
 use crate::command::Op;
-use crate::sync::lock;
 
 impl Bricks {
     /// Handles a heartbeat.
@@ -47,7 +46,7 @@ impl Bricks {
         }
         let known = map.bricks.get(&brick).filter(|b| b.alive && b.boot == boot).map(|b| b.store);
         if let Some(store) = known {
-            lock(&self.leader.high_water).record(brick, store, report.records);
+            self.leader.high_water.lock().record(brick, store, report.records);
         }
         let known = known.is_some();
         if let Some(why) = &report.failed {
@@ -58,12 +57,12 @@ impl Bricks {
             }
             // A failure report from another directory must not replace the report of the live brick with that number.
             if known || !self.ctx.map().is_alive(brick) {
-                lock(&self.leader.heartbeats).record_failure(brick, report);
+                self.leader.heartbeats.lock().record_failure(brick, report);
             }
             return Ok(ClusterReply::Heartbeat { map: self.ctx.map().epoch, register: false });
         }
         if known {
-            let mut heartbeats = lock(&self.leader.heartbeats);
+            let mut heartbeats = self.leader.heartbeats.lock();
             if heartbeats.is_condemned(brick, boot) {
                 // The brick registers again when the map shows it as dead.
                 return Err(Status::Busy);
@@ -84,7 +83,7 @@ impl Bricks {
 
     /// Handles the clean shutdown of a brick.
     pub(crate) async fn brick_stopping(&self, brick: BrickId, boot: BootId) -> Result<ClusterReply, Status> {
-        lock(&self.leader.heartbeats).record_clean_stop(brick, boot);
+        self.leader.heartbeats.lock().record_clean_stop(brick, boot);
         self.store_high_water().await;
         self.ctx.propose(Op::BrickDead { brick, boot }).await?;
         tracing::info!(%brick, "a brick has shut down");
@@ -100,7 +99,7 @@ impl Bricks {
                 return;
             }
         };
-        let unstored = lock(&self.leader.high_water).unstored(&self.ctx.map(), &stored);
+        let unstored = self.leader.high_water.lock().unstored(&self.ctx.map(), &stored);
         if !unstored.is_empty()
             && let Err(status) = self.ctx.propose(Op::RecordHighWater(unstored)).await
         {
@@ -111,7 +110,7 @@ impl Bricks {
     /// Records the bytes that a brick holds of each chain.
     pub(crate) fn holdings(&self, brick: BrickId, boot: BootId, bytes: Vec<(ChainId, u64)>) -> ClusterReply {
         if self.ctx.map().bricks.get(&brick).is_some_and(|b| b.alive && b.boot == boot) {
-            lock(&self.leader.heartbeats).record_holdings(brick, bytes);
+            self.leader.heartbeats.lock().record_holdings(brick, bytes);
         }
         ClusterReply::Done
     }
@@ -124,7 +123,7 @@ impl Bricks {
         brick: BrickId,
     ) -> Result<ClusterReply, Status> {
         if let Some(head) = self.ctx.map().chains.get(&chain).and_then(Chain::head) {
-            lock(&self.leader.partitions).clear(head, brick);
+            self.leader.partitions.lock().clear(head, brick);
         }
         self.ctx.propose(Op::SyncDone { chain, epoch, brick }).await?;
         tracing::info!(%chain, %brick, "a replica has finished its resync");

@@ -18,7 +18,6 @@ use wire::status::{Advice, Status};
 
 use crate::bricks::Bricks;
 use crate::bricks::leader::piggyback::BrickResult;
-use crate::sync::lock;
 
 /// The leader also piggybacks a request that has no reply after this time.
 const PIGGYBACK_AFTER: Duration = Duration::from_secs(1);
@@ -40,11 +39,11 @@ impl Bricks {
         deadline: Instant,
     ) -> Result<BrickReply, CallError> {
         let piggybacked = async {
-            if !lock(&self.leader.piggyback).is_piggyback_only(brick.id) {
+            if !self.leader.piggyback.lock().is_piggyback_only(brick.id) {
                 sleep(PIGGYBACK_AFTER).await;
             }
             loop {
-                let answer = lock(&self.leader.piggyback).push(brick.id, request.clone());
+                let answer = self.leader.piggyback.lock().push(brick.id, request.clone());
                 match answer.await {
                     Ok(Ok(reply)) => break reply,
                     Ok(Err(status)) if status.advice() != Advice::GiveUp => sleep(RETRY_PAUSE).await,
@@ -56,7 +55,7 @@ impl Bricks {
         };
         let suspicion = async {
             sleep(SUSPECT_AFTER).await;
-            if !lock(&self.leader.piggyback).is_piggyback_only(brick.id) {
+            if !self.leader.piggyback.lock().is_piggyback_only(brick.id) {
                 // A program may be waiting for this brick, as it does for one that its client cannot reach.
                 self.add_suspect((brick.id, brick.boot));
             }
@@ -82,7 +81,7 @@ impl Bricks {
             let result =
                 self.ctx.net.request::<BrickProtocol>(&brick.endpoint, &call, Bytes::new(), deadline).await;
             if !matches!(result, Err(CallError::Net(_)))
-                && lock(&self.leader.piggyback).mark_reachable(brick.id)
+                && self.leader.piggyback.lock().mark_reachable(brick.id)
             {
                 tracing::info!(brick = %brick.id, "a brick answers at its address again");
             }
@@ -102,7 +101,7 @@ impl Bricks {
 
     /// The reply to a live brick's heartbeat, with its piggybacked requests.
     pub(super) fn heartbeat_reply(&self, brick: BrickId, boot: BootId, map: MapEpoch) -> ClusterReply {
-        let mut queue = lock(&self.leader.piggyback);
+        let mut queue = self.leader.piggyback.lock();
         if queue.count_heartbeat(brick, boot) {
             tracing::warn!(
                 %brick,
@@ -123,7 +122,7 @@ impl Bricks {
         number: u64,
         answer: BrickResult,
     ) -> Result<ClusterReply, Status> {
-        let Some(brick) = lock(&self.leader.piggyback).complete(number, answer) else {
+        let Some(brick) = self.leader.piggyback.lock().complete(number, answer) else {
             return Ok(ClusterReply::Done);
         };
         let Some((endpoint, boot)) = self.ctx.map().bricks.get(&brick).map(|info| (info.endpoint, info.boot))
@@ -131,7 +130,7 @@ impl Bricks {
             return Ok(ClusterReply::Done);
         };
         if !self.reaches(brick, &endpoint).await {
-            lock(&self.leader.piggyback).mark_unreachable(brick, boot);
+            self.leader.piggyback.lock().mark_unreachable(brick, boot);
         }
         Ok(ClusterReply::Done)
     }

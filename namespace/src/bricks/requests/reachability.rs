@@ -12,7 +12,6 @@ use wire::status::Status;
 
 use crate::bricks::Bricks;
 use crate::command::bricks::Incarnation;
-use crate::sync::lock;
 
 /// The timeout for probing each brick of a partitioned pair. The reporting brick waits for its reply meanwhile.
 const QUICK_PROBE_TIMEOUT: Duration = Duration::from_millis(400);
@@ -46,7 +45,7 @@ impl Bricks {
 
     /// Makes a brick a suspect, so that the leader probes it.
     pub(super) fn add_suspect(&self, brick: Incarnation) {
-        lock(&self.leader.suspects).report(brick, Instant::now());
+        self.leader.suspects.lock().report(brick, Instant::now());
         self.leader.new_suspect.notify_one();
     }
 
@@ -54,13 +53,13 @@ impl Bricks {
     /// heartbeats: a silent one will soon be dead, or has restarted without the head's map showing it.
     pub(crate) async fn unreachable(&self, by: Incarnation, brick: Incarnation) -> ClusterReply {
         let both_alive = {
-            let (heartbeats, now) = (lock(&self.leader.heartbeats), Instant::now());
+            let (heartbeats, now) = (self.leader.heartbeats.lock(), Instant::now());
             [by, brick].into_iter().all(|(id, boot)| heartbeats.has_recent_heartbeat(id, boot, now))
         };
         if both_alive {
             self.add_suspect(brick);
             let is_head_at_fault = !self.answers_soon(by.0).await && self.answers_soon(brick.0).await;
-            if lock(&self.leader.partitions).report(by, brick, is_head_at_fault, Instant::now()) {
+            if self.leader.partitions.lock().report(by, brick, is_head_at_fault, Instant::now()) {
                 tracing::info!(by = %by.0, brick = %brick.0, "a brick reports that it cannot reach another brick");
             }
         }

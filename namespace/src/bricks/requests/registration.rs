@@ -12,7 +12,6 @@ use crate::bricks::leader::rejections::is_rejection;
 use crate::bricks::replicated::high_water::{is_force_admitted, stored_marks};
 use crate::bricks::replicated::membership::check_replacement;
 use crate::command::Op;
-use crate::sync::lock;
 
 impl Bricks {
     /// Tries to admit a brick, and records a rejection for the status.
@@ -23,7 +22,7 @@ impl Bricks {
         records: u64,
     ) -> Result<ClusterReply, Status> {
         let done = self.try_admit(brick.clone(), incarnations, records).await;
-        let mut rejections = lock(&self.leader.rejections);
+        let mut rejections = self.leader.rejections.lock();
         match done {
             Ok(_) => rejections.clear(&brick),
             Err(reason) if is_rejection(reason) => {
@@ -63,12 +62,12 @@ impl Bricks {
             known.boot != BootId(0) && !incarnations.is_empty() && !incarnations.contains(&known.boot);
         let is_rolled_back = known.store == brick.store
             && (lacks_incarnation
-                || lock(&self.leader.high_water).is_rolled_back(&stored, id, brick.store, records));
+                || self.leader.high_water.lock().is_rolled_back(&stored, id, brick.store, records));
         let is_forced = is_rolled_back
             && is_force_admitted(&*self.ctx.db, id, brick.store)
                 .map_err(|error| self.ctx.store_failed(&error))?;
         {
-            let mut heartbeats = lock(&self.leader.heartbeats);
+            let mut heartbeats = self.leader.heartbeats.lock();
             let runs_elsewhere = known.alive && known.boot != boot && known.endpoint != brick.endpoint;
             if runs_elsewhere && heartbeats.has_recent_heartbeat(id, known.boot, Instant::now()) {
                 return Err(Status::Rival);
@@ -85,18 +84,18 @@ impl Bricks {
                 return Err(Status::Busy);
             }
         }
-        if lock(&self.leader.slow_disks).evicted().contains(&(id, boot)) {
+        if self.leader.slow_disks.lock().evicted().contains(&(id, boot)) {
             return Err(Status::Busy);
         }
         if !self.reaches(id, &brick.endpoint).await {
             return Err(Status::Unreached);
         }
         if is_forced {
-            lock(&self.leader.high_water).forget(id);
+            self.leader.high_water.lock().forget(id);
             tracing::warn!(brick = %id, "admitting a rolled-back disk with the data that it has");
         }
         let arrived = {
-            let mut heartbeats = lock(&self.leader.heartbeats);
+            let mut heartbeats = self.leader.heartbeats.lock();
             if known.alive && known.boot == boot {
                 // The brick repeats its registration. The reply lets it serve, as a heartbeat reply does.
                 if heartbeats.is_condemned(id, boot) {
@@ -116,7 +115,7 @@ impl Bricks {
             // count.
             return registered.map(|_| ClusterReply::Done);
         }
-        lock(&self.leader.heartbeats).finish_registration(id, boot, Instant::now());
+        self.leader.heartbeats.lock().finish_registration(id, boot, Instant::now());
         self.leader.heartbeat_events.send_modify(|n| *n += 1);
         tracing::info!(brick = %id, boot = %boot, "a brick has registered");
         Ok(self.ctx.map_reply())
@@ -137,7 +136,7 @@ impl Bricks {
             if !info.alive || info.boot == brick.boot || info.boot == BootId(0) || info.store != brick.store {
                 return Ok(BTreeSet::new());
             }
-            if !lock(&self.leader.heartbeats).is_pending(brick.brick, brick.boot) {
+            if !self.leader.heartbeats.lock().is_pending(brick.brick, brick.boot) {
                 // A later incarnation has registered meanwhile, so this one has ended.
                 return Err(Status::Busy);
             }
@@ -146,7 +145,7 @@ impl Bricks {
                 return Err(Status::Busy);
             }
             {
-                let mut heartbeats = lock(&self.leader.heartbeats);
+                let mut heartbeats = self.leader.heartbeats.lock();
                 if let Some(stayed) = heartbeats.survivors(&map, brick.brick, arrived) {
                     return Ok(stayed);
                 }

@@ -12,7 +12,6 @@ use wire::status::Status;
 use crate::bricks::Bricks;
 use crate::bricks::replicated::map_history;
 use crate::config::MAP_WAIT_MS;
-use crate::sync::lock;
 
 impl Bricks {
     /// Checks the last map that a brick has seen. Returns the reply for the brick if the state is rolled back.
@@ -26,7 +25,7 @@ impl Bricks {
         let known = seen.map_or(Ok(true), |seen| map_history::knows(&*self.ctx.db, &map, seen));
         let known = known.map_err(|error| self.ctx.store_failed(&error))?;
         Ok(self.record_seen_map(brick, store, seen.map(|seen| seen.epoch), known).then(|| {
-            let tell_map = seen.is_some_and(|seen| lock(&self.leader.seen_maps).wants(seen.epoch));
+            let tell_map = seen.is_some_and(|seen| self.leader.seen_maps.lock().wants(seen.epoch));
             ClusterReply::RolledBack { send_map: tell_map }
         }))
     }
@@ -39,7 +38,7 @@ impl Bricks {
         seen: Option<MapEpoch>,
         known: bool,
     ) -> bool {
-        let mut seen_maps = lock(&self.leader.seen_maps);
+        let mut seen_maps = self.leader.seen_maps.lock();
         let is_newest = seen_maps.record(brick, store, seen, known);
         self.ctx.set_rolled_back(seen_maps.is_rolled_back());
         if is_newest {
@@ -76,7 +75,7 @@ impl Bricks {
         if map.cluster != self.ctx.map().cluster || map.verify().is_err() {
             return Err(Status::Malformed);
         }
-        let mut seen_maps = lock(&self.leader.seen_maps);
+        let mut seen_maps = self.leader.seen_maps.lock();
         seen_maps.receive(map);
         Ok(if seen_maps.is_rolled_back() {
             ClusterReply::RolledBack { send_map: false }

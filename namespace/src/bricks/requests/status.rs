@@ -5,14 +5,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 use wire::id::{BrickId, Ino};
 use wire::meta::{ClusterStatus, SessionStatus};
-use wire::version::{DISK_HEALTH, POOLS};
 
 use crate::bricks::chain::absence::repair_obstacles;
 use crate::bricks::chain::plan::{stuck, too_full_to_repair};
 use crate::bricks::{Bricks, free_space};
 use crate::error::Error;
 use crate::store::records::Counters;
-use crate::sync::lock;
 
 impl Bricks {
     /// The status of the bricks, joined with the parts that the caller has read.
@@ -25,29 +23,24 @@ impl Bricks {
         let ((map, desired), now) = (self.map_and_desired_state()?, Instant::now());
         let facts = self.facts(&map, &desired)?;
         let stuck = stuck(&map, &desired, &facts);
-        let knows_health = map.version() >= DISK_HEALTH;
-        let too_full = if knows_health { too_full_to_repair(&map, &desired, &facts) } else { Vec::new() };
+        let too_full = too_full_to_repair(&map, &desired, &facts);
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let heartbeats = lock(&self.leader.heartbeats);
-        let partitions = lock(&self.leader.partitions).pairs(now);
+        let heartbeats = self.leader.heartbeats.lock();
+        let partitions = self.leader.partitions.lock().pairs(now);
         let down = heartbeats.down_since(&map);
         let irreplaceable = repair_obstacles(&map, &desired, &facts, &down);
         let quarantine =
             |brick: &BrickId| heartbeats.quarantine_left(&map, *brick, now).map(|left| (*brick, ms(left)));
         let reports = heartbeats.reports();
-        let pools = map.all_pools().filter(|_| map.version() >= POOLS);
         let pools: Vec<_> =
-            pools.map(|pool| free_space::status(&map, &pool, &reports, &facts.sizes)).collect();
+            map.all_pools().map(|pool| free_space::status(&map, &pool, &reports, &facts.sizes)).collect();
         Ok(ClusterStatus {
-            skewed_clocks: Default::default(),
-            snapshots: Default::default(),
-            jobs: Default::default(),
             pools: pools.into(),
             loss: crate::bricks::replicated::losses::read(&*self.ctx.db)?.into(),
             slow_disks: self.slow_disks().into(),
             restarting: heartbeats.restarting(&map).into(),
             too_full_to_repair: too_full.into(),
-            map: map.as_ref().clone(),
+            devices: crate::bricks::replicated::devices::read(&*self.ctx.db)?.into(),
             bricks: reports,
             desired,
             stuck,
@@ -57,7 +50,10 @@ impl Bricks {
                 .into_iter()
                 .map(|(pair, at)| (pair, ms(now.saturating_duration_since(at))))
                 .collect(),
-            unreachable_ms: lock(&self.leader.suspects)
+            unreachable_ms: self
+                .leader
+                .suspects
+                .lock()
                 .unreachable(now)
                 .into_iter()
                 .map(|((brick, _), at)| (brick, ms(now.saturating_duration_since(at))))
@@ -68,8 +64,8 @@ impl Bricks {
                 .filter(|b| !b.alive)
                 .filter_map(|b| quarantine(&b.id))
                 .collect(),
-            rejected: lock(&self.leader.rejections).recent(now),
-            rollback: lock(&self.leader.seen_maps).rollback(),
+            rejected: self.leader.rejections.lock().recent(now),
+            rollback: self.leader.seen_maps.lock().rollback(),
             lost_inodes,
             awaiting_heartbeat: heartbeats.awaiting_heartbeat(&map),
             servers: self.ctx.servers(),
@@ -78,6 +74,7 @@ impl Bricks {
             inodes: counters.inodes,
             orphans: counters.orphans,
             pending_truncations: counters.truncations,
+            ..ClusterStatus::of(map.as_ref().clone())
         })
     }
 }

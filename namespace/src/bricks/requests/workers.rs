@@ -10,7 +10,6 @@ use wire::id::BrickId;
 use wire::version::Added;
 
 use crate::bricks::Bricks;
-use crate::sync::lock;
 
 /// The least time between two rounds of requests. A worker needs less to open its session.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -20,7 +19,7 @@ const DEADLINE: Duration = Duration::from_secs(3);
 impl Bricks {
     /// Asks up to `wanted` live servers, and returns at once. The servers take turns, so repeated calls reach all of them.
     pub(crate) fn start_workers(self: &Arc<Self>, wanted: usize) {
-        let (map, now, mut last) = (self.ctx.map(), Instant::now(), lock(&self.leader.last_worker_started));
+        let (map, now, mut last) = (self.ctx.map(), Instant::now(), self.leader.last_worker_started.lock());
         if last.is_some_and(|(at, _)| now < at + PAUSE) {
             return;
         }

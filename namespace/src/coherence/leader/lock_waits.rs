@@ -12,9 +12,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use wire::id::{Ino, LockGeneration};
+use wire::meta::lock_table::{Holder, conflicts};
 use wire::meta::{LockHeld, LockKind, LockRange, LockRequest, Timestamp};
-
-use crate::coherence::replicated::locks::{Holder, conflicts};
 
 #[derive(Debug)]
 struct Wait {
@@ -100,6 +99,11 @@ impl LockWaits {
         self.waits
             .values()
             .any(|wait| is_same_file(&wait.request) && wait.request.range.overlaps(request.range))
+    }
+
+    /// Whether any waiter wants a lock of a file.
+    pub fn is_awaited(&self, ino: Ino) -> bool {
+        self.waits.values().any(|wait| wait.request.ino == ino)
     }
 
     /// Wakes the waiters for the locks of a file.

@@ -3,6 +3,7 @@
 pub mod access_grants;
 pub mod closings;
 pub mod delegations;
+pub mod deposits;
 pub mod lock_waits;
 pub mod opens;
 pub mod read_leases;
@@ -11,19 +12,20 @@ pub mod sessions;
 pub mod write_leases;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{RwLock, watch};
 use tokio::time::Instant;
 use wire::id::{Ino, MapEpoch, SessionId};
 use wire::map::ClusterMap;
 use wire::meta::{CredentialInfo, WORKER_MOUNT};
-use wire::version::ACCESS_GRANTS;
 
 use crate::coherence::leader::access_grants::AccessGrants;
 use crate::coherence::leader::closings::Closings;
 use crate::coherence::leader::delegations::DelegationTable;
+use crate::coherence::leader::deposits::Deposits;
 use crate::coherence::leader::lock_waits::LockWaits;
 use crate::coherence::leader::opens::Opens;
 use crate::coherence::leader::read_leases::ReadLeases;
@@ -37,7 +39,6 @@ use crate::context::Context;
 use crate::error::Error;
 use crate::store::records::{Session, decode};
 use crate::store::{Batch, Read, WriteObserver, keys};
-use crate::sync::lock;
 
 /// After the state machine has rejected another session's change to a delegated directory, an unresponsive holder can
 /// lose its delegations for this long.
@@ -65,6 +66,8 @@ pub struct State {
     pub(super) write_leases: Mutex<WriteLeases>,
     /// The holder of each delegation, and the undelivered recalls.
     pub(super) delegations: Mutex<DelegationTable>,
+    /// The delegated operations that are not flushed yet. Locked before `delegations`.
+    pub(super) deposits: Mutex<Deposits>,
     /// Counts ended sessions, changes of delegations and write leases, and reports of open files. A request that waits
     /// for another session checks again at each increment.
     pub(super) releases: watch::Sender<u64>,
@@ -92,6 +95,7 @@ impl State {
             recalls_acknowledged: watch::Sender::new(0),
             write_leases: Mutex::default(),
             delegations: Mutex::default(),
+            deposits: Mutex::default(),
             releases: watch::Sender::new(0),
             recall_notifiers: RecallNotifiers::default(),
             pauses: watch::Sender::new(BTreeMap::new()),
@@ -103,18 +107,16 @@ impl State {
     /// Applies a batch's effects on sessions and on what they hold, before its map is published.
     pub fn observe_sessions(&self, effects: &Effects, now: Instant) {
         for &(session, class) in &effects.begun {
-            lock(&self.sessions).began(session, class, now);
+            self.sessions.lock().began(session, class, now);
         }
         for &session in &effects.ended {
-            lock(&self.sessions).ended(session);
-            lock(&self.opens).end_session(session);
-            lock(&self.write_leases).ended(session);
-        }
-        if let Some(map) = &effects.map {
-            lock(&self.read_leases).set_version(map.version());
+            self.sessions.lock().ended(session);
+            self.opens.lock().end_session(session);
+            self.write_leases.lock().ended(session);
+            self.deposits.lock().ended(session);
         }
         if let Some(holders) = &effects.delegations {
-            lock(&self.delegations).set_holders(holders.clone());
+            self.delegations.lock().set_holders(holders.clone());
         }
         if !effects.ended.is_empty() || effects.delegations.is_some() || effects.released {
             self.releases.send_modify(|n| *n += 1);
@@ -127,17 +129,17 @@ impl State {
             self.locks_released.send_modify(|n| *n += 1);
         }
         for &ino in &effects.unlocked {
-            lock(&self.lock_waits).wake(ino);
+            self.lock_waits.lock().wake(ino);
         }
         for &session in &effects.recalled {
-            lock(&self.broken_locks).entry(session).or_insert(now);
+            self.broken_locks.lock().entry(session).or_insert(now);
             self.recall_notifiers.notify(session);
         }
         if !effects.needed_delegations.is_empty() {
             // The rejected client repeats its request.
-            let holders = lock(&self.delegations).recall(None, &effects.needed_delegations);
+            let holders = self.delegations.lock().recall(None, &effects.needed_delegations);
             for holder in holders {
-                lock(&self.sessions).request_revocation(holder, now + REVOCATION_WINDOW);
+                self.sessions.lock().request_revocation(holder, now + REVOCATION_WINDOW);
                 self.recall_notifiers.notify(holder);
             }
         }
@@ -156,14 +158,15 @@ impl State {
         for (key, _) in ctx.db.all(b"B")? {
             broken_locks.insert(SessionId(keys::first(&key).unwrap_or_default()), Instant::now());
         }
-        *lock(&self.broken_locks) = broken_locks;
-        *lock(&self.sessions) = sessions;
-        *lock(&self.write_leases) = WriteLeases::new(first_number);
-        lock(&self.read_leases).begin_term(map.reign, map.version());
-        *lock(&self.delegations) = inherited_delegations(&*ctx.db)?;
-        *lock(&self.opens) = Opens::default();
-        let has_inherited = map.version() >= ACCESS_GRANTS && has_restricted_credential(&*ctx.db)?;
-        *lock(&self.access_grants) = AccessGrants::new(has_inherited, Instant::now());
+        *self.broken_locks.lock() = broken_locks;
+        *self.sessions.lock() = sessions;
+        *self.write_leases.lock() = WriteLeases::new(first_number);
+        self.read_leases.lock().begin_term(map.reign);
+        *self.delegations.lock() = inherited_delegations(&*ctx.db)?;
+        *self.opens.lock() = Opens::default();
+        *self.deposits.lock() = Deposits::default();
+        let has_inherited = has_restricted_credential(&*ctx.db)?;
+        *self.access_grants.lock() = AccessGrants::new(has_inherited, Instant::now());
         Ok(())
     }
 }
@@ -190,10 +193,10 @@ fn has_restricted_credential(state: &dyn Read) -> Result<bool, Error> {
 
 impl WriteObserver for State {
     fn changing(&self, batch: &Batch<'_>) {
-        lock(&self.read_leases).begin_change(batch, Instant::now());
+        self.read_leases.lock().begin_change(batch, Instant::now());
     }
 
     fn changed(&self, batch: &Batch<'_>) {
-        lock(&self.read_leases).end_change(&batch.inodes);
+        self.read_leases.lock().end_change(&batch.inodes);
     }
 }

@@ -133,6 +133,17 @@ impl Opens {
         self.holders.get(&ino).is_some_and(|all| all.iter().any(|(_, holder)| *holder == session))
     }
 
+    /// The sessions other than this one that have a file open.
+    pub fn others(&self, session: SessionId, ino: Ino) -> BTreeSet<SessionId> {
+        self.holders
+            .get(&ino)
+            .into_iter()
+            .flatten()
+            .map(|(_, holder)| *holder)
+            .filter(|holder| *holder != session)
+            .collect()
+    }
+
     /// The sessions that execute a file.
     pub fn executors(&self, ino: Ino) -> Vec<SessionId> {
         let holders =

@@ -3,7 +3,7 @@
 //!
 //! The holders are in the replicated state. A new leader starts empty, because waiting clients repeat their requests.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -11,7 +11,8 @@ use tokio::sync::{Mutex, oneshot};
 use tokio::time::Instant;
 use wire::id::{DataVersion, Ino, SessionId};
 use wire::job::Job;
-use wire::meta::{LeaseRecalls, MAX_LEASE_BATCH, RecalledFor, Written};
+use wire::meta::{LeaseRecalls, LockRecall, MAX_LEASE_BATCH, RecalledFor, Written};
+use wire::version::Since;
 
 /// How long a holder's report of overload counts. The holder repeats it with each repeated recall.
 const OVERLOAD_COUNTS_FOR: Duration = Duration::from_secs(10);
@@ -22,6 +23,11 @@ struct Outbox {
     leases: BTreeMap<Ino, (DataVersion, RecalledFor)>,
     glimpses: BTreeMap<u64, Ino>,
     jobs: BTreeMap<u64, Job>,
+    locks: BTreeSet<LockRecall>,
+    pages: BTreeMap<u64, Ino>,
+    drains: Vec<u64>,
+    /// When the session has last reported that overload delays its answers.
+    overload_reported: Option<Instant>,
     /// See [`WriteLeases::is_turn_of_locks`].
     is_turn_of_locks: bool,
 }
@@ -61,9 +67,37 @@ impl WriteLeases {
         *queued = (grant, reason).max(*queued);
     }
 
+    /// Queues the recall of a lock delegation.
+    pub fn recall_locks(&mut self, holder: SessionId, recall: LockRecall) {
+        self.outboxes.entry(holder).or_default().locks.insert(recall);
+    }
+
+    /// Asks a session to drop its pages of a file. The receiver gets the answer.
+    pub fn recall_pages(&mut self, reader: SessionId, ino: Ino) -> oneshot::Receiver<Option<Written>> {
+        let (number, answered) = self.new_glimpse(reader);
+        self.outboxes.entry(reader).or_default().pages.insert(number, ino);
+        answered
+    }
+
+    /// Asks a session to drain its buffers. The receiver gets the answer if they are small.
+    pub fn drain(&mut self, holder: SessionId) -> oneshot::Receiver<Option<Written>> {
+        let (number, answered) = self.new_glimpse(holder);
+        let drains = &mut self.outboxes.entry(holder).or_default().drains;
+        drains.retain(|number| self.awaited.get(number).is_some_and(|(_, answer)| !answer.is_closed()));
+        drains.push(number);
+        answered
+    }
+
     /// Records a holder's report that overload delays a recall.
-    pub fn note_overload(&mut self, now: Instant) {
+    pub fn note_overload(&mut self, holder: SessionId, now: Instant) {
         self.overload_reported = Some(now);
+        self.outboxes.entry(holder).or_default().overload_reported = Some(now);
+    }
+
+    /// Whether a holder's writes are slow, but advance.
+    pub fn is_overloaded(&self, holder: SessionId, now: Instant) -> bool {
+        let reported = self.outboxes.get(&holder).and_then(|outbox| outbox.overload_reported);
+        reported.is_some_and(|reported| now < reported + OVERLOAD_COUNTS_FOR)
     }
 
     /// Whether overload delays any recall.
@@ -98,6 +132,7 @@ impl WriteLeases {
         self.awaited.retain(|_, (_, answer)| !answer.is_closed());
         for outbox in self.outboxes.values_mut() {
             outbox.glimpses.retain(|number, _| self.awaited.contains_key(number));
+            outbox.pages.retain(|number, _| self.awaited.contains_key(number));
         }
     }
 
@@ -125,7 +160,10 @@ impl WriteLeases {
         let leases = leases.map(|(ino, (grant, reason))| (ino, grant, reason)).collect();
         let glimpses = std::iter::from_fn(|| outbox.glimpses.pop_first()).take(MAX_LEASE_BATCH).collect();
         let jobs: Vec<Job> = std::mem::take(&mut outbox.jobs).into_values().collect();
-        LeaseRecalls { leases, glimpses, jobs: jobs.into() }
+        let locks = Since(std::iter::from_fn(|| outbox.locks.pop_first()).take(MAX_LEASE_BATCH).collect());
+        let pages = Since(std::iter::from_fn(|| outbox.pages.pop_first()).take(MAX_LEASE_BATCH).collect());
+        let drains = Since(std::mem::take(&mut outbox.drains));
+        LeaseRecalls { leases, glimpses, jobs: jobs.into(), locks, pages, drains }
     }
 
     /// Forgets a session. Requests that wait for its answer to a glimpse stop waiting.
@@ -171,7 +209,7 @@ mod tests {
         let mut leases = WriteLeases::default();
         let now = Instant::now();
         assert!(!leases.is_delayed_by_overload(now));
-        leases.note_overload(now);
+        leases.note_overload(SessionId(1), now);
         assert!(leases.is_delayed_by_overload(now + OVERLOAD_COUNTS_FOR / 2));
         assert!(!leases.is_delayed_by_overload(now + OVERLOAD_COUNTS_FOR));
     }

@@ -7,14 +7,13 @@ use wire::id::SessionId;
 use crate::coherence::Coherence;
 use crate::coherence::replicated::locks;
 use crate::command::Op;
-use crate::sync::lock;
 
 /// Evicts the sessions that have not released a broken lock within `recall_grace`.
 pub(crate) async fn evict_for_broken_locks(coherence: &Coherence, now: Instant) {
     let grace = coherence.ctx.config.recall_grace;
     let since = |recalled_at: &Instant| now.saturating_duration_since(*recalled_at);
     let due: Vec<SessionId> = {
-        let recalls = lock(&coherence.leader.broken_locks);
+        let recalls = coherence.leader.broken_locks.lock();
         recalls
             .iter()
             .filter(|(_, recalled_at)| since(recalled_at) >= grace)
@@ -24,7 +23,7 @@ pub(crate) async fn evict_for_broken_locks(coherence: &Coherence, now: Instant) 
     for session in due {
         match locks::recalls(&*coherence.ctx.db, session) {
             Ok(recalls) if recalls.is_empty() => {
-                lock(&coherence.leader.broken_locks).remove(&session);
+                coherence.leader.broken_locks.lock().remove(&session);
                 continue;
             }
             Ok(_) => {}
@@ -41,7 +40,7 @@ pub(crate) async fn evict_for_broken_locks(coherence: &Coherence, now: Instant) 
 
 async fn end(coherence: &Coherence, session: SessionId) {
     let op = Op::EndSession { session, clean: false };
-    if let Err(status) = coherence.ctx.propose(op).await {
+    if let Err(status) = coherence.propose_after_deposits(session, op).await {
         warn!(%session, %status, "could not end a session; trying again");
     }
 }
@@ -49,22 +48,22 @@ async fn end(coherence: &Coherence, session: SessionId) {
 /// Revokes the delegations of unresponsive sessions, or evicts the sessions, as [`crate::coherence::leader::sessions`]
 /// decides.
 pub(crate) async fn evict_unresponsive(coherence: &Coherence, now: Instant) {
-    let is_any_overdue = lock(&coherence.leader.sessions).is_any_overdue(now);
+    let is_any_overdue = coherence.leader.sessions.lock().is_any_overdue(now);
     if is_any_overdue && coherence.ctx.log.read_lease().await.is_err() {
         // This server has lost its quorum and accepts no renewals, so the sessions are not at fault.
-        lock(&coherence.leader.sessions).reprieve(Instant::now());
+        coherence.leader.sessions.lock().reprieve(Instant::now());
         return;
     }
-    let revoked = lock(&coherence.leader.sessions).take_revocations(now);
+    let revoked = coherence.leader.sessions.lock().take_revocations(now);
     for session in revoked {
         info!(%session, "revoking the delegations of a session that was not renewed in time");
-        if let Err(status) = coherence.ctx.propose(Op::RevokeDelegations(session)).await {
+        if let Err(status) = coherence.propose_after_deposits(session, Op::RevokeDelegations(session)).await {
             // The waiting request marks the session again.
             warn!(%session, %status, "could not revoke the delegations of a session");
         }
     }
     let expired =
-        lock(&coherence.leader.sessions).due_for_eviction(now, coherence.ctx.config.session_retention);
+        coherence.leader.sessions.lock().due_for_eviction(now, coherence.ctx.config.session_retention);
     for session in expired {
         info!(%session, "evicting a session that was not renewed in time");
         coherence.ctx.metrics.session_expired();

@@ -13,6 +13,8 @@
 //!    write is lost, the file replaces no other file (`delegated_write_overwrites_no_later_change`).
 //! 6. A late step that cannot create its entry creates one with another name, because the program may have deleted the
 //!    source of a copy (`late_step_with_a_taken_name_gets_a_lost_name`).
+//! 7. A late link or rename fails if another client has made the same one, because the name may be a lock
+//!    (`late_step_fails_if_another_client_has_done_the_same`).
 //!
 //! Inodes that the holder creates need no record of their own, because no other client can have looked them up.
 
@@ -20,15 +22,17 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use crate::gates::DIRECTORY_BATCHES;
 use bytes::Bytes;
 use wire::id::{Ino, SessionId};
 use wire::layout::FileLayout;
 use wire::meta::{
-    DelegatedDirs, DelegatedOp, DelegatedStep, FileKind, FsReply, MAX_DELEGATED_ENTRIES, MAX_DIRECTORY_BATCH,
-    MAX_FLUSH_STEPS, MAX_RESERVED_INODES, MAX_UNFLUSHED_STEPS, Name, RenameMode, Timestamp,
+    DelegatedDirs, DelegatedOp, DelegatedStep, Deposit, FileKind, FsReply, MAX_DELEGATED_ENTRIES,
+    MAX_DIRECTORY_BATCH, MAX_FLUSH_STEPS, MAX_RESERVED_INODES, MAX_UNFLUSHED_STEPS, Name, RenameMode,
+    Timestamp,
 };
 use wire::status::{FsError, Status};
-use wire::version::{Added, DIRECTORY_BATCHES};
+use wire::version::{Added, DEPOSITS};
 
 use crate::coherence::replicated::dedup::NumberedFlush;
 use crate::coherence::replicated::write_leases;
@@ -193,9 +197,12 @@ pub fn reject_conflicts(
     caller: Option<SessionId>,
     op: &Op,
 ) -> TxnResult<()> {
-    if before.is_empty() || !matches!(op, Op::Fs(_) | Op::Discard { .. }) {
-        return Ok(());
-    }
+    let caller = match op {
+        _ if before.is_empty() => return Ok(()),
+        Op::Fs(_) | Op::Discard { .. } => caller,
+        Op::FlushDeposit(Added((session, _))) => Some(*session),
+        _ => return Ok(()),
+    };
     let is_foreign = |dir: &Ino| before.get(dir).is_some_and(|holder| Some(*holder) != caller);
     let foreign: Vec<Ino> = txn.changed().filter(is_foreign).collect();
     if foreign.is_empty() {
@@ -227,6 +234,7 @@ pub fn apply_flush(
         txn.at = step.at;
         let is_late = step.session != session || lost.is_some_and(|lost| step.at <= lost);
         let done = match flush.as_ref().and_then(|flush| flush.earlier_result(number)) {
+            None if is_late && is_done_by_another(txn, &step.op)? => Err(FsError::Exists.into()),
             None => {
                 let done = txn.step(|txn| apply_step(txn, session, step, is_late))?;
                 match (&done, &step.op) {
@@ -265,6 +273,38 @@ pub fn apply_flush(
     inode_numbers::mark_used(txn, session, used)?;
     let reserved = inode_numbers::reserve(txn, session, reserve.min(MAX_RESERVED_INODES))?;
     Ok(FsReply::Flushed { at: now, reserved, layouts, failures, is_near_quota })
+}
+
+/// Applies the steps of a deposit that no flush has had. Only the client's own flush gives it the write leases of its new
+/// files, because it may have closed them since.
+pub fn apply_deposit(txn: &mut Txn<'_>, session: SessionId, deposit: &Deposit) -> TxnResult<()> {
+    let flush = NumberedFlush::begin(txn, session, deposit.incarnation, deposit.first)?;
+    let flushed =
+        (0..).zip(&deposit.steps).take_while(|(number, _)| flush.earlier_result(*number).is_some()).count();
+    let mut steps = deposit.steps[flushed..].to_vec();
+    if steps.is_empty() {
+        return Ok(());
+    }
+    for step in &mut steps {
+        if let DelegatedOp::Create { is_open, .. } = &mut step.op {
+            *is_open = false;
+        }
+    }
+    let flush = NumberedFlush::begin(txn, session, deposit.incarnation, deposit.first + flushed as u64)?;
+    apply_flush(txn, session, Some(flush), &steps, 0).map(drop)
+}
+
+/// Whether an inode already has the name that a step gives it (invariant 7).
+fn is_done_by_another(txn: &Txn<'_>, op: &DelegatedOp) -> TxnResult<bool> {
+    match op {
+        DelegatedOp::Link { parent, name, ino }
+        | DelegatedOp::Rename { new_parent: parent, new_name: name, ino, .. }
+            if txn.map.version() >= DEPOSITS =>
+        {
+            entry_refers_to(txn, *parent, name, *ino)
+        }
+        _ => Ok(false),
+    }
 }
 
 /// Whether another client has changed an inode since the step at time `at`.

@@ -6,10 +6,9 @@
 //! B session ino    -> the session's open files that still hold a broken lock on the inode
 //! ```
 //!
-//! 1. Conflicting locks of different owners never overlap. Neither do one owner's locks of the same kind on a file
-//!    (`locks_match_the_model`).
-//! 2. A new lock atomically replaces its owner's locks on the same bytes. For `flock`, the old lock is released first,
-//!    as on Linux, so that two readers that both upgrade do not deadlock (`locks_match_the_model`).
+//! 1. The locks of a file follow [`wire::meta::lock_table`].
+//! 2. A session gets a file's delegation only if all its locks are that session's, and none is broken. No lock is granted or
+//!    broken until the session has returned it (`a_delegation_excludes_every_lock_until_it_is_returned`).
 //! 3. A later grant has a higher generation, across all files (`lock_generations_grow`).
 //! 4. A grant names the map that blocks the former holders of the lock (`lock_grant_names_the_map_that_blocks_old_holders`).
 //! 5. The end of a session releases its locks (`locks_match_the_model`). [`crate::fsck::scan`] checks this too.
@@ -17,26 +16,18 @@
 //!    ends, so no other client takes over while it can still write
 //!    (`broken_lock_is_held_until_its_handle_releases_it`).
 
-use std::collections::BTreeSet;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 
-use wire::id::{Ino, LockGeneration, LockHandle, LockOwner, SessionId};
-use wire::meta::{FsReply, LockHeld, LockKind, LockPlace, LockRange, LockRecall, LockRequest};
+use wire::id::{Ino, LockGeneration, LockHandle, SessionId};
+use wire::meta::lock_table::{self, Changed, Holder, holder};
+use wire::meta::{FsReply, LockHeld, LockKind, LockPlace, LockRange, LockRecall, LockRequest, ReturnedLocks};
 use wire::status::{FsError, Status};
 
-use crate::config::LOCKS_PER_FILE;
 use crate::error::Error;
 use crate::store::records::{Session, decode};
 use crate::store::{Read, keys};
 use crate::txn::{Txn, TxnResult, load};
-
-const KINDS: [LockKind; 2] = [LockKind::Flock, LockKind::Range];
-
-/// Identifies the owner of a lock in the whole cluster.
-pub type Holder = (SessionId, LockOwner);
-
-fn holder(lock: &LockHeld) -> Holder {
-    (lock.session, lock.owner)
-}
 
 /// The locks of a kind on a file.
 ///
@@ -46,62 +37,29 @@ pub fn held(state: &(impl Read + ?Sized), ino: Ino, kind: LockKind) -> Result<Ve
     Ok(load(state, &keys::locks(ino, kind))?.unwrap_or_default())
 }
 
-/// The locks of other owners that conflict with a request.
-pub fn conflicts<'a>(
-    held: &'a [LockHeld],
-    owner_id: Holder,
-    request: &LockRequest,
-) -> impl Iterator<Item = &'a LockHeld> {
-    let (range, mode) = (request.range, request.mode);
-    held.iter().filter(move |lock| {
-        holder(lock) != owner_id && lock.range.overlaps(range) && lock.mode.excludes(mode)
-    })
+/// The delegation of a file's locks.
+///
+/// # Errors
+/// The state cannot be read.
+pub fn delegation(state: &(impl Read + ?Sized), ino: Ino) -> Result<Option<LockHeld>, Error> {
+    Ok(held(state, ino, LockKind::DELEGATION)?.pop())
 }
 
-/// Removes a range from an owner's locks. Returns whether the owner held any of it.
-fn remove_range(held: &mut Vec<LockHeld>, owner_id: Holder, range: LockRange) -> bool {
-    let mut any = false;
-    let mut remaining = Vec::with_capacity(held.len() + 1);
-    for lock in held.drain(..) {
-        if holder(&lock) != owner_id || !lock.range.overlaps(range) {
-            remaining.push(lock);
-            continue;
-        }
-        any = true;
-        if let Some(end) = range.start.checked_sub(1).filter(|end| lock.range.start <= *end) {
-            remaining.push(LockHeld { range: LockRange { end, ..lock.range }, ..lock });
-        }
-        if let Some(start) = range.end.checked_add(1).filter(|start| *start <= lock.range.end) {
-            remaining.push(LockHeld { range: LockRange { start, ..lock.range }, ..lock });
-        }
-    }
-    *held = remaining;
-    any
+/// The locks that a request has to respect: the file's delegation, or else those of its kind.
+///
+/// # Errors
+/// The state cannot be read.
+pub fn in_effect(state: &(impl Read + ?Sized), request: &LockRequest) -> Result<Vec<LockHeld>, Error> {
+    delegation(state, request.ino)?
+        .map_or_else(|| held(state, request.ino, request.kind), |delegation| Ok(vec![delegation]))
 }
 
-/// Sorts all locks, and merges an owner's adjacent locks of the same mode and handle. The newest generation stays.
-fn coalesce(held: &mut Vec<LockHeld>, owner_id: Holder) {
-    held.sort_by_key(|lock| (lock.range, lock.generation));
-    let mut joined: Vec<LockHeld> = Vec::with_capacity(held.len());
-    for lock in held.drain(..) {
-        // Another owner's shared lock may be sorted between two adjacent shared locks.
-        let own = joined.iter_mut().rev().find(|last| holder(last) == owner_id);
-        match own.filter(|last| {
-            let is_compatible = (last.mode, last.handle) == (lock.mode, lock.handle);
-            holder(&lock) == owner_id
-                && is_compatible
-                && last.range.end.checked_add(1) == Some(lock.range.start)
-        }) {
-            Some(last) => {
-                last.range.end = lock.range.end;
-                last.generation = last.generation.max(lock.generation);
-                last.since = last.since.max(lock.since);
-                last.pid = lock.pid;
-            }
-            None => joined.push(lock),
-        }
-    }
-    *held = joined;
+/// Whether another session has a lock or the delegation of a file.
+///
+/// # Errors
+/// The state cannot be read.
+pub fn is_contested(state: &(impl Read + ?Sized), session: SessionId, ino: Ino) -> Result<bool, Error> {
+    Ok(all_held(state, ino)?.iter().any(|(_, lock)| lock.session != session))
 }
 
 /// Writes the locks of one kind on a file, and updates the records of their sessions. `before` has the old locks.
@@ -112,8 +70,10 @@ fn put(
     held: Vec<LockHeld>,
     before: &[LockHeld],
 ) -> TxnResult<()> {
-    let other =
-        self::held(txn, ino, if kind == LockKind::Flock { LockKind::Range } else { LockKind::Flock })?;
+    let mut other = Vec::new();
+    for other_kind in LockKind::ALL.into_iter().filter(|other| *other != kind) {
+        other.extend(self::held(txn, ino, other_kind)?);
+    }
     for lock in before {
         let keeps = held.iter().chain(&other).any(|kept| kept.session == lock.session);
         if !keeps {
@@ -150,8 +110,7 @@ fn put(
 /// # Errors
 /// [`FsError::Invalid`].
 pub fn check(request: &LockRequest) -> Result<(), FsError> {
-    let whole = request.kind == LockKind::Range || request.range == LockRange::ALL;
-    if whole && request.range.start <= request.range.end { Ok(()) } else { Err(FsError::Invalid) }
+    if request.is_valid() { Ok(()) } else { Err(FsError::Invalid) }
 }
 
 /// Takes a lock.
@@ -161,6 +120,14 @@ pub fn lock(txn: &mut Txn<'_>, session: SessionId, request: &LockRequest) -> Txn
     let owner_id = (session, request.owner);
     let before = held(txn, request.ino, request.kind)?;
     let recalled = recalled(txn, session, request.ino)?;
+    if let Some(delegation) = delegation(txn, request.ino)? {
+        return Ok(FsReply::LockedBy(Some(delegation)));
+    }
+    if request.kind == LockKind::DELEGATION
+        && (!recalled.is_empty() || is_contested(txn, session, request.ino)?)
+    {
+        return Ok(FsReply::LockedBy(None));
+    }
     if !recalled.is_empty() {
         // The client is about to notify the program. The owner cannot replace the broken lock through another open file
         // either.
@@ -173,31 +140,62 @@ pub fn lock(txn: &mut Txn<'_>, session: SessionId, request: &LockRequest) -> Txn
             return Ok(FsReply::LockedBy(broken));
         }
     }
-    let mut after = before.clone();
-    let released = request.kind == LockKind::Flock && remove_range(&mut after, owner_id, LockRange::ALL);
-    let other = conflicts(&after, owner_id, request).next().copied();
-    if let Some(other) = other {
-        if released {
-            put(txn, request.ino, request.kind, after, &before)?;
-            txn.effects.unlocked.push(request.ino);
-        }
-        return Ok(FsReply::LockedBy(Some(other)));
+    let generation = next_generation(txn)?;
+    let Changed { held, has_released, blocker } =
+        lock_table::lock(before.clone(), session, request, (generation, txn.at))?;
+    if has_released || blocker.is_none() {
+        put(txn, request.ino, request.kind, held, &before)?;
     }
-    // The old lock on the range may have blocked waiters that the new one does not.
-    if remove_range(&mut after, owner_id, request.range) || released {
-        txn.effects.unlocked.push(request.ino);
+    txn.effects.unlocked.extend(has_released.then_some(request.ino));
+    if blocker.is_some() {
+        return Ok(FsReply::LockedBy(blocker));
     }
-    let last: LockGeneration = txn.load(keys::LOCK_GENERATION)?.unwrap_or_default();
-    let generation = LockGeneration(last.0 + 1);
     txn.put(keys::LOCK_GENERATION.to_vec(), &generation)?;
-    let &LockRequest { owner, handle, range, mode, pid, .. } = request;
-    after.push(LockHeld { session, owner, handle, range, mode, pid, generation, since: txn.at });
-    coalesce(&mut after, owner_id);
-    if after.len() > LOCKS_PER_FILE {
-        return Err(FsError::NoLocks.into());
-    }
-    put(txn, request.ino, request.kind, after, &before)?;
     Ok(FsReply::Locked { generation, map: txn.map.epoch })
+}
+
+fn next_generation(txn: &Txn<'_>) -> TxnResult<LockGeneration> {
+    let last: LockGeneration = txn.load(keys::LOCK_GENERATION)?.unwrap_or_default();
+    Ok(LockGeneration(last.0 + 1))
+}
+
+/// Ends a delegation, if the session has it, and stores the locks that it has granted.
+pub fn take_back(txn: &mut Txn<'_>, session: SessionId, returned: &ReturnedLocks) -> TxnResult<FsReply> {
+    let ReturnedLocks { ino, handle, ref locks } = *returned;
+    if delegation(txn, ino)?.is_none_or(|held| (held.session, held.handle) != (session, handle)) {
+        return Ok(FsReply::Done);
+    }
+    if locks.len() > LockKind::OF_PROGRAMS.len() * lock_table::LOCKS_PER_FILE {
+        return Err(Status::Malformed.into());
+    }
+    let mut generations: BTreeMap<_, _> =
+        all_held(txn, ino)?.iter().map(|(_, lock)| (lock.generation, lock.generation)).collect();
+    for theirs in locks.iter().map(|(_, lock)| lock.generation).collect::<BTreeSet<_>>() {
+        if let Entry::Vacant(new) = generations.entry(theirs) {
+            let generation = *new.insert(next_generation(txn)?);
+            txn.put(keys::LOCK_GENERATION.to_vec(), &generation)?;
+        }
+    }
+    for kind in LockKind::OF_PROGRAMS {
+        let renumbered = |lock: &LockHeld| LockHeld {
+            session,
+            generation: generations[&lock.generation],
+            since: lock.since.min(txn.at),
+            ..*lock
+        };
+        let mut after: Vec<LockHeld> =
+            locks.iter().filter(|(of, _)| *of == kind).map(|(_, lock)| renumbered(lock)).collect();
+        after.sort_by_key(|lock| (lock.range, lock.generation));
+        if !lock_table::is_valid(kind, &after) {
+            return Err(Status::Malformed.into());
+        }
+        let before = held(txn, ino, kind)?;
+        put(txn, ino, kind, after, &before)?;
+    }
+    let before = held(txn, ino, LockKind::DELEGATION)?;
+    put(txn, ino, LockKind::DELEGATION, Vec::new(), &before)?;
+    txn.effects.unlocked.push(ino);
+    Ok(FsReply::Done)
 }
 
 /// Releases an owner's locks on a range.
@@ -208,17 +206,10 @@ pub fn unlock(
     kind: LockKind,
     range: LockRange,
 ) -> TxnResult<FsReply> {
-    if range.start > range.end {
-        return Err(FsError::Invalid.into());
-    }
     let before = held(txn, ino, kind)?;
-    let mut after = before.clone();
-    if remove_range(&mut after, owner_id, range) {
-        if after.len() > LOCKS_PER_FILE {
-            // Unlocking the middle of a lock splits it in two.
-            return Err(FsError::NoLocks.into());
-        }
-        put(txn, ino, kind, after, &before)?;
+    let Changed { held, has_released, .. } = lock_table::unlock(before.clone(), owner_id, range)?;
+    if has_released {
+        put(txn, ino, kind, held, &before)?;
         txn.effects.unlocked.push(ino);
     }
     Ok(FsReply::Done)
@@ -226,7 +217,7 @@ pub fn unlock(
 
 /// Releases the locks on a file that match a predicate.
 fn release_matching(txn: &mut Txn<'_>, ino: Ino, matches: impl Fn(&LockHeld) -> bool) -> TxnResult<()> {
-    for kind in KINDS {
+    for kind in LockKind::ALL {
         let before = held(txn, ino, kind)?;
         let after: Vec<LockHeld> = before.iter().filter(|lock| !matches(lock)).copied().collect();
         if after.len() < before.len() {
@@ -265,6 +256,10 @@ pub fn drop_inode(txn: &mut Txn<'_>, ino: Ino) -> TxnResult<()> {
 /// Breaks the lock with this generation. Its open file must release all its locks on the inode.
 pub fn break_lock(txn: &mut Txn<'_>, ino: Ino, generation: LockGeneration) -> TxnResult<FsReply> {
     txn.inode(ino)?;
+    if delegation(txn, ino)?.is_some() {
+        // The leader recalls it again on the retry.
+        return Err(Status::Busy.into());
+    }
     let broken = all_held(txn, ino)?.into_iter().find(|(_, lock)| lock.generation == generation);
     let Some((_, LockHeld { session, handle, .. })) = broken else {
         return Err(FsError::NoAttribute.into());
@@ -303,7 +298,7 @@ pub fn recalls(state: &(impl Read + ?Sized), session: SessionId) -> Result<Vec<L
 /// The state cannot be read.
 pub fn all_held(state: &(impl Read + ?Sized), ino: Ino) -> Result<Vec<(LockKind, LockHeld)>, Error> {
     let mut all = Vec::new();
-    for kind in KINDS {
+    for kind in LockKind::ALL {
         all.extend(held(state, ino, kind)?.into_iter().map(|lock| (kind, lock)));
     }
     Ok(all)

@@ -1,9 +1,9 @@
 //! Opens and ends sessions. The end of a session releases everything that it holds.
 
+use crate::gates::{LAYERS, ORDERED_DATA};
 use wire::id::{Ino, SessionId};
 use wire::meta::{SessionClass, Sharing, WORKER_MOUNT};
 use wire::status::Status;
-use wire::version::{LAYERS, ORDERED_DATA};
 
 use crate::bricks::replicated::truncations::Targets;
 use crate::coherence::replicated::{dedup, delegations, locks, write_leases};

@@ -9,6 +9,7 @@
 //!    reported (`lost_writer_changes_the_ctime`). For the same reason the file forgets its known holes
 //!    (`lost_writer_leaves_no_known_hole`).
 
+use crate::gates::{LOSS_DETECTION, ORDERED_DATA};
 use wire::id::{DataVersion, Ino, MapEpoch, SessionId};
 use wire::layer::Layer;
 use wire::meta::{
@@ -16,7 +17,7 @@ use wire::meta::{
     MAX_FLUSHED_RANGES, MAX_LEASE_BATCH, Storage, Timestamp, WriteMode, Written,
 };
 use wire::status::{FsError, Status};
-use wire::version::{Added, LOSS_DETECTION, ORDERED_DATA};
+use wire::version::{Added, LAST_WRITER};
 
 use crate::bricks::replicated::truncations;
 use crate::error::Error;
@@ -84,6 +85,7 @@ pub fn describe(state: &dyn Read, session: SessionId, ino: Ino, map: MapEpoch) -
         has_quota: false.into(),
         holes: holes_of(state, &layers)?.into(),
         layers: layers.into(),
+        is_open_elsewhere: false.into(),
         map,
     })
 }
@@ -123,6 +125,9 @@ fn acquire(
     resume: Option<DataVersion>,
 ) -> TxnResult<FsReply> {
     let (mut inode, mut lease) = (regular(txn, ino)?, get(txn, ino)?);
+    if txn.map.version() >= LAST_WRITER && !lease.grants.contains_key(&session) {
+        *lease.versions.writer = (inode.size > 0).then_some(session);
+    }
     match lease.grant(session, mode_for(&inode, mode), resume) {
         Ok(_) => {}
         Err(Denial::Superseded) => return Ok(FsReply::Superseded),
@@ -199,8 +204,8 @@ fn flush(txn: &mut Txn<'_>, session: SessionId, flush: &Flush) -> TxnResult<FsRe
         Some(Storage::Forget(Added((start, end)))) => {
             let mut inode = inode.clone();
             inode.data.remove(*start..*end);
-            // The new ctime supersedes every reply that still has the range.
-            inode.ctime = inode.ctime.next();
+            // This supersedes every reply that still has the range.
+            files::count_change(txn, &mut inode);
             txn.put_inode(ino, &inode)?;
         }
         None => {}

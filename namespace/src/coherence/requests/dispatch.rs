@@ -40,8 +40,13 @@ impl Coherence {
             FsRequest::MayDropLocks { handle } => {
                 Ok(self.may_drop_locks(session.ok_or(Status::Malformed)?, handle))
             }
+            FsRequest::ListLocks { ino } => {
+                self.before_listing_locks(session, ino).await?;
+                self.query(&request).await
+            }
+            FsRequest::Deposit(deposit) => self.deposit(session.ok_or(Status::Malformed)?, deposit.0).await,
             FsRequest::Watch { dir, after, max, wait_ms } => self.tree.watch(dir, after, max, wait_ms).await,
-            FsRequest::AwaitMoves(after) => self.tree.await_moves(after.0).await,
+            FsRequest::AwaitMoves(after) => self.tree.await_moves(session, after.0).await,
             FsRequest::EntryOf(dir) => self.tree.entry_of(dir.0).await,
             _ => self.query_with_glimpses(session, &request).await,
         }

@@ -4,7 +4,7 @@
 //!
 //! 1. The attributes include every write that returned before the request, unless its client is unresponsive
 //!    (`stat_shows_unflushed_writes_and_recalls_nothing`).
-//! 2. The ctime is the one that the flush will store (`stat_shows_a_new_ctime_with_an_old_mtime`). If a holder is
+//! 2. The ctime is the one that the flush will store (`stat_shows_the_ctime_of_the_flush`). If a holder is
 //!    unresponsive, it is the one that the eviction will store (`stat_shows_a_new_ctime_if_the_writer_is_unresponsive`).
 
 use std::collections::{BTreeSet, HashMap};
@@ -16,7 +16,6 @@ use wire::status::{FsError, Status};
 
 use super::write_leases::{RECALL_TIMEOUT, RESEND_AFTER};
 use crate::coherence::Coherence;
-use crate::sync::lock;
 
 /// The attributes of regular files in a reply.
 fn files_in(reply: &mut FsReply) -> Vec<&mut Attr> {
@@ -42,7 +41,7 @@ impl Coherence {
             self.recall_writers(session, *ino).await?;
             return self.query(request).await;
         }
-        let read = lock(&self.leader.read_leases).change_number();
+        let read = self.leader.read_leases.lock().change_number();
         let mut reply = self.query(request).await?;
         self.glimpse(session, files_in(&mut reply), read).await?;
         Ok(reply)
@@ -66,7 +65,7 @@ impl Coherence {
         answers.values_mut().for_each(|of_file| of_file.sort_unstable_by_key(|written| written.mtime));
         for attr in &mut files {
             // A holder may have flushed, and even released its lease, since the attributes were read.
-            if lock(&self.leader.read_leases).may_have_changed(attr.ino, read) {
+            if self.leader.read_leases.lock().may_have_changed(attr.ino, read) {
                 match self.tree.get_attr(attr.ino) {
                     Ok(FsReply::Attr(now)) => **attr = now,
                     // The file has been freed since.
@@ -85,9 +84,7 @@ impl Coherence {
                     // Another holder may have flushed a later write.
                     mtime = mtime.max(attr.mtime.min(attr.ctime));
                 }
-                let written = Written { mtime, ..*written };
-                attr.ctime = written.least_ctime(attr);
-                written.apply_to(attr);
+                Written { mtime, ..*written }.apply_to(attr);
             }
         }
         Ok(())
@@ -101,7 +98,7 @@ impl Coherence {
         let until = Instant::now() + RECALL_TIMEOUT;
         let can_answer = |holder| self.session(Some(holder)).is_ok() && !self.is_unresponsive(holder);
         glimpses.retain(|(holder, _)| can_answer(*holder));
-        let ask = |(holder, ino)| (holder, ino, lock(&self.leader.write_leases).new_glimpse(holder));
+        let ask = |(holder, ino)| (holder, ino, self.leader.write_leases.lock().new_glimpse(holder));
         let mut unanswered: Vec<_> = glimpses.into_iter().map(ask).collect();
         let mut answers: HashMap<Ino, Vec<Written>> = HashMap::new();
         while !unanswered.is_empty() {
@@ -109,7 +106,7 @@ impl Coherence {
                 return Err(Status::Busy);
             }
             for (holder, ino, (number, _)) in &unanswered {
-                lock(&self.leader.write_leases).send_glimpse(*number, *ino);
+                self.leader.write_leases.lock().send_glimpse(*number, *ino);
                 self.leader.recall_notifiers.notify(*holder);
             }
             let ask_again = Instant::now() + RESEND_AFTER;

@@ -16,7 +16,6 @@ use wire::version::Added;
 use crate::coherence::Coherence;
 use crate::coherence::requests::dispatch::RequestHeader;
 use crate::coherence::requests::read_leases::Granted;
-use crate::sync::lock;
 
 /// The entries of all pages in a reply take about this many bytes at most. A frame also has space for one more entry
 /// and the attributes of each directory.
@@ -78,7 +77,7 @@ impl Coherence {
             if pages.space() < PAGE_AHEAD {
                 break;
             }
-            if !lock(&self.leader.delegations).is_delegated(dir)
+            if !self.leader.delegations.lock().is_delegated(dir)
                 && let Some(page) = self.first_page(requester, dir, PAGE_AHEAD).await?
                 && page.grant.is_some()
             {
@@ -100,9 +99,9 @@ impl Coherence {
             return Err(Status::Malformed);
         };
         // The reply to a retry can name a delegation that has ended since.
-        delegated.dirs.retain(|dir| lock(&self.leader.delegations).is_held_by(requester.0, *dir));
+        delegated.dirs.retain(|dir| self.leader.delegations.lock().is_held_by(requester.0, *dir));
         for &dir in &delegated.dirs {
-            lock(&self.leader.read_leases).recall_for_delegation(dir, requester.0, Instant::now());
+            self.leader.read_leases.lock().recall_for_delegation(dir, requester.0, Instant::now());
         }
         self.before_listing(requester.0).await?;
         let mut pages = Pages::default();
@@ -146,12 +145,12 @@ impl Coherence {
 
     fn leased_page(&self, requester: (SessionId, u64), list: &List) -> Result<LeasedPage, Status> {
         let session = requester.0;
-        let read = lock(&self.leader.read_leases).change_number();
+        let read = self.leader.read_leases.lock().change_number();
         let FsReply::Page(mut page) = self.query_local(&FsRequest::List(list.clone()))? else {
             return Err(Status::Malformed);
         };
-        let is_delegated = lock(&self.leader.delegations).is_held_by(session, list.dir);
-        if !is_delegated && !lock(&self.leader.read_leases).can_lease(session, list.dir, read, Instant::now())
+        let is_delegated = self.leader.delegations.lock().is_held_by(session, list.dir);
+        if !is_delegated && !self.leader.read_leases.lock().can_lease(session, list.dir, read, Instant::now())
         {
             // The client has to look each entry up anyway.
             return Ok(LeasedPage { page: *page, grant: None });
@@ -181,8 +180,8 @@ impl Coherence {
         read: u64,
     ) -> Option<ReadLeaseGrant> {
         // A delegation that is granted after this recalls the leases.
-        let delegations = lock(&self.leader.delegations);
-        let (mut leases, now) = (lock(&self.leader.read_leases), Instant::now());
+        let delegations = self.leader.delegations.lock();
+        let (mut leases, now) = (self.leader.read_leases.lock(), Instant::now());
         let is_quiet = |ino| {
             !delegations.is_delegated(ino)
                 && delegations.none_held_by_others(requester.0, &[ino])

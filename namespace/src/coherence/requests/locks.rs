@@ -8,13 +8,13 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 use wire::id::{Ino, LockGeneration, LockHandle, SessionId};
+use wire::meta::lock_table::{Holder, conflicts};
 use wire::meta::{ClusterReply, FsReply, LockHeld, LockRequest, LockWaiter, Timestamp};
 use wire::status::{FsError, Status};
 
 use crate::coherence::Coherence;
-use crate::coherence::replicated::locks::{self, Holder, conflicts};
+use crate::coherence::replicated::locks;
 use crate::config::LOCK_WAIT_MS;
-use crate::sync::lock;
 
 /// How long a client still counts as waiting after its request has timed out.
 const RETRY_GRACE: Duration = Duration::from_secs(1);
@@ -30,14 +30,14 @@ struct Waiting<'a> {
 
 impl<'a> Waiting<'a> {
     fn begin(coherence: &'a Coherence, holder: Holder, request: LockRequest) -> Self {
-        let (number, changed) = lock(&coherence.leader.lock_waits).begin(holder, request, Instant::now());
+        let (number, changed) = coherence.leader.lock_waits.lock().begin(holder, request, Instant::now());
         Self { coherence, number, changed, timed_out: None }
     }
 }
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        lock(&self.coherence.leader.lock_waits).end(self.number, self.timed_out);
+        self.coherence.leader.lock_waits.lock().end(self.number, self.timed_out);
     }
 }
 
@@ -48,12 +48,12 @@ fn age_ms(then: Timestamp, now: Timestamp) -> u64 {
 
 impl Coherence {
     fn held(&self, request: &LockRequest) -> Result<Vec<LockHeld>, Status> {
-        locks::held(&*self.ctx.db, request.ino, request.kind).map_err(|error| self.ctx.store_failed(&error))
+        locks::in_effect(&*self.ctx.db, request).map_err(|error| self.ctx.store_failed(&error))
     }
 
     /// Records the close of a descriptor of an open file that has locks.
     pub(super) fn may_drop_locks(&self, session: SessionId, handle: LockHandle) -> FsReply {
-        lock(&self.leader.closings).descriptor_closed(session, handle, Instant::now());
+        self.leader.closings.lock().descriptor_closed(session, handle, Instant::now());
         FsReply::Done
     }
 
@@ -63,6 +63,7 @@ impl Coherence {
         session: SessionId,
         request: &LockRequest,
     ) -> Result<(), Status> {
+        self.recall_lock_delegation(Some(session), request.ino).await?;
         let holders: BTreeSet<SessionId> = conflicts(&self.held(request)?, (session, request.owner), request)
             .map(|lock| lock.session)
             .collect();
@@ -77,12 +78,12 @@ impl Coherence {
     /// because its client knows whether they are closed.
     async fn wait_for_closings(&self, session: SessionId, request: &LockRequest) -> Result<(), Status> {
         let (mut unlocked, since) = (self.leader.locks_released.subscribe(), Instant::now());
-        while !lock(&self.leader.lock_waits).has_waiters(request) {
+        while !self.leader.lock_waits.lock().has_waiters(request) {
             unlocked.borrow_and_update();
             let (held, now) = (self.held(request)?, Instant::now());
             let others =
                 conflicts(&held, (session, request.owner), request).filter(|lock| lock.session != session);
-            let Some(until) = lock(&self.leader.closings).wait_deadline(others, since, now) else { break };
+            let Some(until) = self.leader.closings.lock().wait_deadline(others, since, now) else { break };
             // After a timeout the loop checks again, because the last close may have been reported meanwhile.
             if matches!(timeout_at(until, unlocked.changed()).await, Ok(Err(_))) {
                 break;
@@ -92,9 +93,9 @@ impl Coherence {
     }
 
     /// Evicts those `holders` that are unresponsive.
-    async fn evict_unresponsive_holders(&self, mut holders: BTreeSet<SessionId>) {
+    pub(super) async fn evict_unresponsive_holders(&self, mut holders: BTreeSet<SessionId>) {
         let now = Instant::now();
-        holders.retain(|holder| lock(&self.leader.sessions).is_unresponsive(*holder, now));
+        holders.retain(|holder| self.leader.sessions.lock().is_unresponsive(*holder, now));
         if !holders.is_empty() {
             self.await_eviction(|other| holders.contains(&other)).await;
         }
@@ -114,6 +115,11 @@ impl Coherence {
         Ok(FsReply::LockedBy(other.copied()))
     }
 
+    pub(super) fn is_lock_held(&self, ino: Ino, generation: LockGeneration) -> Result<bool, Status> {
+        let held = locks::all_held(&*self.ctx.db, ino).map_err(|error| self.ctx.store_failed(&error))?;
+        Ok(held.iter().any(|(_, lock)| lock.generation == generation))
+    }
+
     /// Waits until the lock with this generation is released.
     ///
     /// # Errors
@@ -128,8 +134,7 @@ impl Coherence {
         let mut unlocked = self.leader.locks_released.subscribe();
         loop {
             unlocked.borrow_and_update();
-            let held = locks::all_held(&*self.ctx.db, ino).map_err(|error| self.ctx.store_failed(&error))?;
-            if !held.iter().any(|(_, lock)| lock.generation == generation) {
+            if !self.is_lock_held(ino, generation)? {
                 return Ok(());
             }
             tokio::select! {
@@ -148,9 +153,9 @@ impl Coherence {
         let (now, wall_now) = (Instant::now(), Timestamp::now());
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let mut waiters = Vec::new();
-        let waits = lock(&self.leader.lock_waits).all();
+        let waits = self.leader.lock_waits.lock().all();
         for (number, (session, _), request, since) in waits {
-            let blocker = lock(&self.leader.lock_waits).blocker(number, &self.held(&request)?);
+            let blocker = self.leader.lock_waits.lock().blocker(number, &self.held(&request)?);
             let held_ms = blocker.map_or(0, |blocker| age_ms(blocker.since, wall_now));
             let waited_ms = ms(now.saturating_duration_since(since));
             waiters.push(LockWaiter { session, request, waited_ms, blocker, held_ms });
@@ -169,7 +174,7 @@ impl Coherence {
         self.ctx.log.read_barrier().await?;
         let holder = (session, request.owner);
         if wait_ms == 0 {
-            lock(&self.leader.lock_waits).withdraw(holder, &request);
+            self.leader.lock_waits.lock().withdraw(holder, &request);
             return Ok(FsReply::LockedBy(None));
         }
         let until = Instant::now() + Duration::from_millis(u64::from(wait_ms.min(LOCK_WAIT_MS)));
@@ -178,11 +183,11 @@ impl Coherence {
         loop {
             let held = self.held(&request)?;
             let other = {
-                let waits = lock(&self.leader.lock_waits);
+                let waits = self.leader.lock_waits.lock();
                 let Some(other) = waits.blocker(waiting.number, &held) else {
                     return Ok(FsReply::LockedBy(None));
                 };
-                let read = |request: &LockRequest| locks::held(&*self.ctx.db, request.ino, request.kind);
+                let read = |request: &LockRequest| locks::in_effect(&*self.ctx.db, request);
                 if waits
                     .would_deadlock(holder, &request, read)
                     .map_err(|error| self.ctx.store_failed(&error))?
@@ -191,8 +196,11 @@ impl Coherence {
                 }
                 other
             };
+            if other.is_delegation() {
+                self.send_lock_recall(request.ino, &other);
+            }
             // The mark lasts until the client has repeated its request.
-            lock(&self.leader.sessions).request_eviction(other.session, until + RETRY_GRACE);
+            self.leader.sessions.lock().request_eviction(other.session, until + RETRY_GRACE);
             let changed = tokio::select! {
                 changed = timeout_at(until, waiting.changed.notified()) => changed.is_ok(),
                 () = self.ctx.stopped() => return Err(Status::Busy),

@@ -10,7 +10,6 @@ use wire::status::Status;
 use crate::coherence::Coherence;
 use crate::coherence::replicated::locks::recalls;
 use crate::config::MAP_WAIT_MS;
-use crate::sync::lock;
 
 impl Coherence {
     /// Replies when the map is newer than `after`, the session has a recall or a glimpse, or `wait_ms` has passed.
@@ -31,10 +30,10 @@ impl Coherence {
             // `LeaseRecalls` carries no map and no locks, and other clients can cause glimpses without a pause.
             if let Some(session) = session
                 && self.ctx.map().epoch <= after
-                && (recalls.is_empty() || !lock(&self.leader.write_leases).is_turn_of_locks(session))
+                && (recalls.is_empty() || !self.leader.write_leases.lock().is_turn_of_locks(session))
             {
                 let files = self.take_outbox(session)?;
-                let delegations = lock(&self.leader.delegations).take_recalls(session);
+                let delegations = self.leader.delegations.lock().take_recalls(session);
                 if !files.is_empty() || !delegations.is_empty() {
                     return Ok(ClusterReply::LeaseRecalls { files, delegations });
                 }

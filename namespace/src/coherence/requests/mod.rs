@@ -6,6 +6,7 @@ pub mod dispatch;
 mod glimpse;
 mod jobs;
 mod listing;
+mod lock_delegations;
 mod locks;
 mod long_poll;
 mod mutations;

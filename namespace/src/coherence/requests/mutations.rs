@@ -1,27 +1,26 @@
 //! Metadata operations: the leader proposes them, and replies when they are durable.
 
 use tokio::time::Instant;
-use wire::meta::{Access, FLAGS_XATTR, FsReply, FsRequest};
+use wire::meta::{Access, FLAGS_XATTR, FsReply, FsRequest, LockKind};
 use wire::status::Status;
 
 use super::write_leases::RECALL_TIMEOUT;
 use crate::coherence::Coherence;
 use crate::coherence::leader::opens::PendingCreate;
 use crate::command::{Caller, Op, Outcome};
-use crate::sync::lock;
 
 /// A `create` in progress. It ends when this is dropped.
 struct CreateGuard<'a>(&'a Coherence, PendingCreate);
 
 impl<'a> CreateGuard<'a> {
     fn new(coherence: &'a Coherence) -> Self {
-        Self(coherence, lock(&coherence.leader.opens).begin_create())
+        Self(coherence, coherence.leader.opens.lock().begin_create())
     }
 }
 
 impl Drop for CreateGuard<'_> {
     fn drop(&mut self) {
-        lock(&self.0.leader.opens).end_create(&self.1);
+        self.0.leader.opens.lock().end_create(&self.1);
     }
 }
 
@@ -58,19 +57,30 @@ impl Coherence {
                 self.recall_writers(Some(session), ino).await?;
                 self.propose(caller, request).await
             }
+            FsRequest::Lock(wanted) if wanted.kind == LockKind::DELEGATION => {
+                self.delegate_locks(caller, wanted).await
+            }
             FsRequest::Lock(wanted) => {
                 self.clear_stale_conflicts(session, &wanted).await?;
                 self.propose(caller, FsRequest::Lock(wanted)).await
             }
             FsRequest::DropLocks { handle, .. } => {
-                lock(&self.leader.closings).last_descriptor_closed(session, handle, Instant::now());
+                self.leader.closings.lock().last_descriptor_closed(session, handle, Instant::now());
                 let reply = self.propose(caller, request).await;
-                lock(&self.leader.closings).forget(session, handle);
+                self.leader.closings.lock().forget(session, handle);
                 reply
             }
             FsRequest::BreakLock { ino, generation } => {
+                if self.make_breakable(session, ino, generation).await? {
+                    self.propose(caller, request).await?;
+                    self.until_lock_released(ino, generation).await?;
+                }
+                Ok(FsReply::Done)
+            }
+            FsRequest::FlushDelegated { incarnation, first, ref steps, .. } => {
+                let next = first.saturating_add(steps.len() as u64);
                 let reply = self.propose(caller, request).await?;
-                self.until_lock_released(ino, generation).await?;
+                self.leader.deposits.lock().flushed(session, incarnation, next);
                 Ok(reply)
             }
             _ => self.propose(caller, request).await,

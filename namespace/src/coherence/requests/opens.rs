@@ -1,15 +1,15 @@
 //! Records the files that sessions open and close, and keeps writers away from a file that another session executes.
 
+use futures_util::future::join_all;
 use tokio::time::{Instant, timeout_at};
 use wire::id::{CallSeq, Ino, SessionId};
 use wire::meta::{Access, FsReply, MAX_LEASE_BATCH};
 use wire::status::{FsError, Status};
-use wire::timing::RELEASED_WITHIN;
+use wire::timing::{PAGES_DROPPED_WITHIN, RELEASED_WITHIN};
 
 use crate::coherence::Coherence;
 use crate::coherence::requests::write_leases::RECALL_TIMEOUT;
 use crate::store::{Read, keys};
-use crate::sync::lock;
 use crate::tree::replicated::{files, usage};
 use crate::txn::TxnError;
 
@@ -23,7 +23,7 @@ struct PendingOpen<'a> {
 
 impl Drop for PendingOpen<'_> {
     fn drop(&mut self) {
-        lock(&self.coherence.leader.opens).end_pending(self.session, self.ino, self.access);
+        self.coherence.leader.opens.lock().end_pending(self.session, self.ino, self.access);
     }
 }
 
@@ -35,7 +35,7 @@ impl Coherence {
         ino: Ino,
         access: Access,
     ) -> Result<FsReply, Status> {
-        if !lock(&self.leader.opens).begin_pending(session, ino, access) {
+        if !self.leader.opens.lock().begin_pending(session, ino, access) {
             return Err(FsError::Stale.into());
         }
         let _pending = PendingOpen { coherence: self, session, ino, access };
@@ -53,10 +53,8 @@ impl Coherence {
             file.is_full = self
                 .ctx
                 .to_status(usage::is_full(&*self.ctx.db, ino, file.attr.uid).map_err(TxnError::Store))?;
-            if self.ctx.map().version() >= wire::version::RESERVATIONS {
-                let has_quota = usage::has_byte_quota(&*self.ctx.db, ino, file.attr.uid);
-                *file.has_quota = has_quota.map_err(|error| self.ctx.store_failed(&error))?;
-            }
+            let has_quota = usage::has_byte_quota(&*self.ctx.db, ino, file.attr.uid);
+            *file.has_quota = has_quota.map_err(|error| self.ctx.store_failed(&error))?;
         }
         self.record_open(session, seq, ino, access)?;
         Ok(FsReply::File(Box::new(file)))
@@ -70,7 +68,7 @@ impl Coherence {
         ino: Ino,
         access: Access,
     ) -> Result<(), Status> {
-        if !lock(&self.leader.opens).open(session, seq, ino, access) {
+        if !self.leader.opens.lock().open(session, seq, ino, access) {
             return Err(FsError::Stale.into());
         }
         self.confirm_session(session)
@@ -78,7 +76,7 @@ impl Coherence {
 
     /// Drops what a request has just recorded for a session that has ended meanwhile.
     fn confirm_session(&self, session: SessionId) -> Result<(), Status> {
-        self.session(Some(session)).map(drop).inspect_err(|_| lock(&self.leader.opens).end_session(session))
+        self.session(Some(session)).map(drop).inspect_err(|_| self.leader.opens.lock().end_session(session))
     }
 
     /// Records a batch of opens and closes. A deposed leader must fail it, or the client would not send it to the new one.
@@ -93,12 +91,12 @@ impl Coherence {
             return Err(Status::Malformed);
         }
         for (ino, access) in opened {
-            if !lock(&self.leader.opens).open(session, seq, *ino, *access) {
+            if !self.leader.opens.lock().open(session, seq, *ino, *access) {
                 tracing::debug!(%session, %ino, "an open file is being freed already");
             }
         }
         for (ino, access) in closed {
-            lock(&self.leader.opens).close(session, seq, *ino, *access);
+            self.leader.opens.lock().close(session, seq, *ino, *access);
             self.reclaim_if_orphan(*ino)?;
         }
         if closed.iter().any(|(_, access)| *access == Access::Execute) {
@@ -118,7 +116,7 @@ impl Coherence {
         let mut changes = self.leader.releases.subscribe();
         loop {
             changes.borrow_and_update();
-            let executors = lock(&self.leader.opens).executors(ino);
+            let executors = self.leader.opens.lock().executors(ino);
             if executors.into_iter().all(|other| other == session || self.is_unresponsive(other)) {
                 return Ok(());
             }
@@ -128,10 +126,27 @@ impl Coherence {
         }
     }
 
+    /// Has the other sessions that have a file open drop its pages. A slow one does so at its next check of its files.
+    pub(super) async fn drop_pages(&self, session: SessionId, ino: Ino) -> Result<FsReply, Status> {
+        self.still_leads().await?;
+        let readers = self.leader.opens.lock().others(session, ino);
+        let until = Instant::now() + PAGES_DROPPED_WITHIN;
+        let ask = |reader: SessionId| {
+            let answer = self.leader.write_leases.lock().recall_pages(reader, ino);
+            self.leader.recall_notifiers.notify(reader);
+            answer
+        };
+        let answers = readers.into_iter().filter(|reader| !self.is_unresponsive(*reader)).map(ask);
+        if timeout_at(until, join_all(answers)).await.is_err() {
+            tracing::debug!(%ino, "a mount has not dropped its pages of a changed file in time");
+        }
+        Ok(FsReply::Done)
+    }
+
     /// A new leader learns of open files from the next renewal of each session.
     async fn until_opens_are_known(&self) -> Result<(), Status> {
         let (until, mut changes) = (Instant::now() + RECALL_TIMEOUT, self.leader.releases.subscribe());
-        while !lock(&self.leader.sessions).have_responsive_reported_opens(Instant::now()) {
+        while !self.leader.sessions.lock().have_responsive_reported_opens(Instant::now()) {
             self.until_something_is_released(&mut changes, until).await?;
         }
         Ok(())

@@ -5,20 +5,25 @@
 //!
 //! 1. During a pause, the leader recalls all leases and delegations in the volume, and holds back requests for new ones.
 //!    It holds back nothing that a holder needs for its release (`snapshot_pauses_the_writers_of_its_volume`).
-//! 2. A pause ends after [`pause_limit`](crate::Config::pause_limit) (`pause_ends_if_a_holder_keeps_its_lease`).
+//! 2. A pause ends after [`pause_limit`](crate::Config::pause_limit) (`pause_ends_if_a_holder_keeps_its_lease`), unless a holder
+//!    reports that its writes are slow but advance (`snapshot_waits_for_a_slow_holder`).
 //! 3. No pause begins while a holder is unresponsive. The leader evicts that holder after
 //!    [`holder_patience`](crate::Config::holder_patience) (`unresponsive_holder_delays_a_snapshot_until_its_eviction`).
 //! 4. A pause is shorter than a session's time to live. One that ends without a snapshot therefore names a holder that
 //!    has only missed renewals (`failed_pause_names_a_silent_holder`).
+//! 5. The holders drain their buffers first, while their writers go on (`snapshot_waits_for_a_slow_holder`).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use futures_util::future::join_all;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use wire::id::{DataVersion, Ino, SessionId};
 use wire::meta::volume::{VolumeRejection, VolumeReply};
 use wire::meta::{Access, FsRequest, LeaseRequest, RecalledFor};
 use wire::status::Status;
+use wire::version::DRAINS;
 
 use super::dispatch::RequestHeader;
 use super::revocations::Shared;
@@ -29,16 +34,26 @@ use crate::command::{Answer, Caller, Op};
 use crate::error::Error;
 use crate::store::records::{Session, load};
 use crate::store::{Read, keys};
-use crate::sync::lock;
 use crate::tree::replicated::volumes::Finder;
 
 /// The least time between two searches for a volume's activity, because each reads all leases of the cluster.
 const SEARCH_PAUSE: Duration = Duration::from_millis(5);
 
+/// A client waits little longer for a reply. It repeats a request that is answered with [`Status::OVERLOADED`].
+const ANSWERED_WITHIN: Duration = Duration::from_secs(6);
+/// A pause outlasts a request that has to be repeated by this time.
+const REPEATED_WITHIN: Duration = Duration::from_secs(2);
+
+/// Holds back the writers of a volume until it is dropped.
+struct Barrier {
+    pauses: watch::Sender<BTreeMap<Ino, usize>>,
+    volume: Ino,
+}
+
 /// The pause of a volume. It ends when this is dropped.
 struct Pause<'a> {
     coherence: &'a Coherence,
-    volume: Ino,
+    barrier: Barrier,
     /// The grants that were recalled since `recalled_at`.
     recalled: BTreeSet<(Ino, (SessionId, DataVersion))>,
     recalled_at: Instant,
@@ -47,7 +62,17 @@ struct Pause<'a> {
 impl<'a> Pause<'a> {
     fn begin(coherence: &'a Coherence, volume: Ino) -> Self {
         coherence.leader.pauses.send_modify(|pauses| *pauses.entry(volume).or_default() += 1);
-        Self { coherence, volume, recalled: BTreeSet::new(), recalled_at: Instant::now() }
+        let barrier = Barrier { pauses: coherence.leader.pauses.clone(), volume };
+        Self { coherence, barrier, recalled: BTreeSet::new(), recalled_at: Instant::now() }
+    }
+
+    /// Ends when the client has had the time to repeat its request.
+    fn linger(self) {
+        let barrier = self.barrier;
+        tokio::spawn(async move {
+            sleep(REPEATED_WITHIN).await;
+            drop(barrier);
+        });
     }
 
     /// Sends the recalls that are new, or may have been lost.
@@ -68,15 +93,15 @@ impl<'a> Pause<'a> {
             |(dir, holder): &(Ino, SessionId)| self.recalled.insert((*dir, (*holder, DataVersion(0))));
         let dirs: Vec<Ino> =
             activity.delegations.iter().filter(|held| is_new(held)).map(|(dir, _)| *dir).collect();
-        let holders = lock(&coherence.leader.delegations).recall(None, &dirs);
+        let holders = coherence.leader.delegations.lock().recall(None, &dirs);
         holders.into_iter().for_each(|holder| coherence.leader.recall_notifiers.notify(holder));
         Ok(())
     }
 }
 
-impl Drop for Pause<'_> {
+impl Drop for Barrier {
     fn drop(&mut self) {
-        self.coherence.leader.pauses.send_modify(|pauses| {
+        self.pauses.send_modify(|pauses| {
             if let Some(others) = pauses.remove(&self.volume).and_then(|count| count.checked_sub(1))
                 && others > 0
             {
@@ -95,13 +120,31 @@ impl Coherence {
             Err(Status::Busy) => {}
             answer => return answer,
         }
-        let until = Instant::now() + self.ctx.config.pause_limit;
-        let (mut releases, mut pause) = (self.leader.releases.subscribe(), None);
+        let begun = Instant::now();
+        let limit = self.ctx.config.pause_limit;
+        let mut until = begun + limit;
+        let mut releases = self.leader.releases.subscribe();
+        let mut pause: Option<Pause<'_>> = None;
         while Instant::now() < until {
+            self.ctx.check_leader()?;
+            if *self.ctx.stopping.borrow() {
+                return Err(Status::Busy);
+            }
             releases.borrow_and_update();
             let activity = self.activity(volume).await?;
             if let Some(rejection) = self.check_holders(&activity)? {
                 return Ok(VolumeReply::from(rejection).into());
+            }
+            if self.is_any_overloaded(activity.holders()) {
+                if caller.is_some() && begun.elapsed() >= limit.min(ANSWERED_WITHIN) {
+                    pause.into_iter().for_each(Pause::linger);
+                    return Err(Status::OVERLOADED);
+                }
+                until = (Instant::now() + limit).min(begun + self.ctx.config.holder_patience.max(limit));
+            }
+            let is_paused = self.leader.pauses.borrow().contains_key(&volume);
+            if !is_paused && !self.drain(&activity).await {
+                continue;
             }
             pause.get_or_insert_with(|| Pause::begin(self, volume)).recall(&activity)?;
             if activity.is_empty() {
@@ -117,14 +160,31 @@ impl Coherence {
                 let _ = timeout_at(until.min(Instant::now() + RESEND_AFTER), releases.changed()).await;
             }
             sleep(SEARCH_PAUSE).await;
-            self.ctx.check_leader()?;
-            if *self.ctx.stopping.borrow() {
-                return Err(Status::Busy);
-            }
         }
         drop(pause);
         let activity = self.activity(volume).await?;
         Ok(VolumeReply::from(self.explain_timeout(&activity)?).into())
+    }
+
+    /// Has the holders of leases drain their buffers. Returns false if one of them is still at it.
+    async fn drain(&self, activity: &Activity) -> bool {
+        if self.ctx.map().version() < DRAINS {
+            return true;
+        }
+        let until = Instant::now() + RESEND_AFTER.min(self.ctx.config.pause_limit / 4);
+        let ask = |holder: SessionId| {
+            let answer = self.leader.write_leases.lock().drain(holder);
+            self.leader.recall_notifiers.notify(holder);
+            async move { timeout_at(until, answer).await.is_err().then_some(holder) }
+        };
+        let holders: BTreeSet<SessionId> = activity.leases.iter().map(|(_, holder)| *holder).collect();
+        let undrained = join_all(holders.into_iter().map(ask)).await;
+        !self.is_any_overloaded(undrained.into_iter().flatten())
+    }
+
+    fn is_any_overloaded(&self, mut holders: impl Iterator<Item = SessionId>) -> bool {
+        let leases = self.leader.write_leases.lock();
+        holders.any(|holder| leases.is_overloaded(holder, Instant::now()))
     }
 
     async fn propose_without_grants(&self, volume: Ino, caller: Option<Caller>, op: Op) -> Answer {

@@ -15,13 +15,12 @@ use wire::meta::{
     ReadLeaseGrant, ReadLeaseRequest,
 };
 use wire::status::Status;
-use wire::version::{NAMED_RECALLS, Since};
+use wire::version::{PAGE_RECALLS, Since};
 
 use crate::coherence::Coherence;
 use crate::coherence::requests::delegations;
 use crate::coherence::requests::dispatch::RequestHeader;
 use crate::coherence::requests::shown::Shown;
-use crate::sync::lock;
 
 /// The most inodes that one mutation can name, and so release.
 const MAX_RELEASED: usize = 4;
@@ -40,14 +39,14 @@ struct Mutation<'a> {
 impl<'a> Mutation<'a> {
     fn new(coherence: &'a Coherence, session: SessionId, lease_request: &'a ReadLeaseRequest) -> Self {
         let (invalidations, inodes) = (lease_request.invalidations, &lease_request.released);
-        lock(&coherence.leader.read_leases).begin_mutation((session, invalidations), inodes, Instant::now());
+        coherence.leader.read_leases.lock().begin_mutation((session, invalidations), inodes, Instant::now());
         Self { coherence, session, inodes, is_applied: false }
     }
 
     /// Records that the mutation is applied or rejected.
     fn applied(&mut self) {
         if !std::mem::replace(&mut self.is_applied, true) {
-            lock(&self.coherence.leader.read_leases).mutation_applied(self.session, self.inodes);
+            self.coherence.leader.read_leases.lock().mutation_applied(self.session, self.inodes);
         }
     }
 }
@@ -55,7 +54,7 @@ impl<'a> Mutation<'a> {
 impl Drop for Mutation<'_> {
     fn drop(&mut self) {
         self.applied();
-        lock(&self.coherence.leader.read_leases).end_mutation(self.session, self.inodes);
+        self.coherence.leader.read_leases.lock().end_mutation(self.session, self.inodes);
     }
 }
 
@@ -78,13 +77,14 @@ impl Coherence {
     ) -> (Result<FsReply, Status>, Bytes) {
         if matches!(request, FsRequest::ReportOverload(_)) {
             let session = self.session(header.session);
-            let noted = session.map(|_| lock(&self.leader.write_leases).note_overload(Instant::now()));
+            let noted =
+                session.map(|holder| self.leader.write_leases.lock().note_overload(holder, Instant::now()));
             return (noted.map(|()| FsReply::Done), Bytes::new());
         }
         let (reply, grant) = self.fs_after_recalls(header, request, payload).await;
-        let is_delayed = || lock(&self.leader.write_leases).is_delayed_by_overload(Instant::now());
+        let is_delayed = || self.leader.write_leases.lock().is_delayed_by_overload(Instant::now());
         match reply {
-            Err(Status::Busy) if is_delayed() => (Err(Status::overloaded(self.ctx.map().version())), grant),
+            Err(Status::Busy) if is_delayed() => (Err(Status::OVERLOADED), grant),
             reply => (reply, grant),
         }
     }
@@ -112,10 +112,14 @@ impl Coherence {
         if matches!(
             request,
             FsRequest::Lease(
-                LeaseRequest::Glimpsed(_) | LeaseRequest::Opens { .. } | LeaseRequest::Layers(_)
+                LeaseRequest::Glimpsed(_)
+                    | LeaseRequest::Opens { .. }
+                    | LeaseRequest::Layers(_)
+                    | LeaseRequest::DropPages(_)
             ) | FsRequest::GetInline(_)
                 | FsRequest::AwaitMoves(_)
                 | FsRequest::EntryOf(_)
+                | FsRequest::Deposit(_)
         ) {
             // These show the client's programs no change. A mount follows a move with lookups, which wait.
             return (self.fs(header, request).await, Bytes::new());
@@ -128,6 +132,8 @@ impl Coherence {
             return (Err(status), Bytes::new());
         }
         let is_query = !request.is_mutation();
+        let writer =
+            header.session.filter(|_| matches!(request, FsRequest::Lease(LeaseRequest::Acquire { .. })));
         let lookup = matches!(request, FsRequest::Lookup { .. } | FsRequest::LookupParent { .. })
             .then(|| request.clone());
         let mut shown = Shown::by(&request);
@@ -154,7 +160,7 @@ impl Coherence {
             return (Err(status), Bytes::new());
         }
         if let (Ok(FsReply::Delegation { attr, .. }), Some(session)) = (&reply, header.session) {
-            lock(&self.leader.read_leases).recall_for_delegation(attr.ino, session, Instant::now());
+            self.leader.read_leases.lock().recall_for_delegation(attr.ino, session, Instant::now());
         }
         if let (Ok(FsReply::Delegations(delegated)), Some(session)) = (&reply, header.session) {
             match self.cover_files(session, &delegated.0.pages).await {
@@ -164,6 +170,12 @@ impl Coherence {
         }
         shown.add(&reply, grant.as_ref());
         self.until_recalled(header.session, &shown).await;
+        // A client reports its open files before it acknowledges their recall.
+        if let (Ok(FsReply::File(file)), Some(writer)) = (&mut reply, writer)
+            && self.ctx.map().version() >= PAGE_RECALLS
+        {
+            *file.is_open_elsewhere = !self.leader.opens.lock().others(writer, file.attr.ino).is_empty();
+        }
         (reply, grant.map(|grant| grant.to_payload()).unwrap_or_default())
     }
 
@@ -181,7 +193,7 @@ impl Coherence {
     ) -> (Result<FsReply, Status>, Option<ReadLeaseGrant>) {
         let requester = (session, lease_request.invalidations);
         if !lease_request.dropped.is_empty() {
-            lock(&self.leader.read_leases).drop_leases(session, &lease_request.dropped);
+            self.leader.read_leases.lock().drop_leases(session, &lease_request.dropped);
         }
         let granted = match request {
             FsRequest::List(list) => self.list_under_lease(requester, &list).await,
@@ -224,11 +236,11 @@ impl Coherence {
             | FsRequest::Lease(LeaseRequest::Open { .. } | LeaseRequest::Read { .. }) => None,
             _ => return Ok((self.fs(header, request).await?, None)),
         };
-        let read = lock(&self.leader.read_leases).change_number();
+        let read = self.leader.read_leases.lock().change_number();
         let reply = self.fs(header, request).await?;
         let Some(attr) = reply.attr() else { return Ok((reply, None)) };
         let inodes: Vec<Ino> = parent.into_iter().chain([attr.ino]).collect();
-        lock(&self.leader.read_leases).record_read(requester.0, &inodes, Instant::now());
+        self.leader.read_leases.lock().record_read(requester.0, &inodes, Instant::now());
         let grant = self.versions_if_leasable(requester.0, attr).and_then(|versions| {
             let generation = self.grant_leases(requester, &inodes, read)?;
             Some(ReadLeaseGrant {
@@ -250,9 +262,7 @@ impl Coherence {
         read: u64,
     ) -> Option<ReadLeaseGrant> {
         // The lookup of a delegated directory is repeated after its recall, without a grant.
-        if self.ctx.map().version() < NAMED_RECALLS
-            || !lock(&self.leader.delegations).none_held_by_others(requester.0, &[ino])
-        {
+        if !self.leader.delegations.lock().none_held_by_others(requester.0, &[ino]) {
             return None;
         }
         let generation = self.grant_leases(requester, &[parent], read)?;
@@ -277,14 +287,14 @@ impl Coherence {
     /// [`grant`](crate::coherence::leader::read_leases::ReadLeases::grant).
     fn grant_leases(&self, requester: (SessionId, u64), inodes: &[Ino], read: u64) -> Option<(u64, u64)> {
         // The lock is held during the grant, so that a later delegation recalls these leases.
-        let delegations = lock(&self.leader.delegations);
+        let delegations = self.leader.delegations.lock();
         if !delegations.none_held_by_others(requester.0, inodes) {
             return None;
         }
         // A session needs no lease on its own delegated directories, and no recall when it changes them.
         let others: Vec<Ino> =
             inodes.iter().copied().filter(|ino| !delegations.is_held_by(requester.0, *ino)).collect();
-        lock(&self.leader.read_leases).grant(requester, &others, read, Instant::now())
+        self.leader.read_leases.lock().grant(requester, &others, read, Instant::now())
     }
 
     /// Leases the inodes that a session has just changed or created, and returns their current attributes.
@@ -296,12 +306,12 @@ impl Coherence {
     ) -> Option<ReadLeaseGrant> {
         // These leases are newer than the release, so a duplicate of the request does not release them.
         let invalidations = lease_request.invalidations.saturating_add(1);
-        let can_lease_created = lock(&self.leader.read_leases).can_lease_created(session);
+        let can_lease_created = self.leader.read_leases.lock().can_lease_created(session);
         let created =
             created.filter(|created| can_lease_created && !lease_request.released.contains(created));
         let mut grant: Option<ReadLeaseGrant> = None;
         for ino in lease_request.released.iter().copied().chain(created) {
-            let read = lock(&self.leader.read_leases).change_number();
+            let read = self.leader.read_leases.lock().change_number();
             // An inode that is deleted or contended gets no lease. The client looks it up when it needs it.
             let Ok(FsReply::Attr(attr)) = self.tree.get_attr(ino) else { continue };
             // An inode without a link is about to be freed.
@@ -313,7 +323,7 @@ impl Coherence {
                 grant.generation = generation;
                 grant.inodes.push(attr);
                 grant.versions.extend(versions);
-                if lock(&self.leader.read_leases).has_only_own_change(session, ino) {
+                if self.leader.read_leases.lock().has_only_own_change(session, ino) {
                     grant.unchanged_dirs.push(ino);
                 }
             }

@@ -11,7 +11,6 @@ use wire::version::Since;
 use crate::coherence::Coherence;
 use crate::coherence::leader::read_leases::{Recalls, Wait};
 use crate::coherence::requests::shown::Shown;
-use crate::sync::lock;
 
 /// The longest time for which a request waits for recalls.
 const MAX_WAIT_MS: u32 = 30_000;
@@ -20,7 +19,7 @@ impl Coherence {
     /// Waits for the recalls of all changes that a reply to this session shows.
     pub(super) async fn until_recalled(&self, session: Option<SessionId>, shown: &Shown) {
         let waits = {
-            let (leases, now) = (lock(&self.leader.read_leases), Instant::now());
+            let (leases, now) = (self.leader.read_leases.lock(), Instant::now());
             let mut waits = leases.waits_for(session, &shown.inodes, now);
             if shown.is_everything {
                 waits.extend(leases.all_waits(now));
@@ -32,13 +31,13 @@ impl Coherence {
 
     /// Waits for the recalls of all changes so far.
     pub(crate) async fn until_all_recalled(&self) {
-        let waits = lock(&self.leader.read_leases).all_waits(Instant::now());
+        let waits = self.leader.read_leases.lock().all_waits(Instant::now());
         self.until_over(&waits).await;
     }
 
     /// Waits for a session's own recalls, because it gets no lease before it has acknowledged them.
     pub(super) async fn until_leasable(&self, session: SessionId) {
-        let wait = lock(&self.leader.read_leases).wait_of(session, Instant::now());
+        let wait = self.leader.read_leases.lock().wait_of(session, Instant::now());
         self.until_over(wait.as_slice()).await;
     }
 
@@ -50,7 +49,7 @@ impl Coherence {
         let mut acknowledged = self.leader.recalls_acknowledged.subscribe();
         loop {
             acknowledged.borrow_and_update();
-            let until = lock(&self.leader.read_leases).deadline(waits, Instant::now());
+            let until = self.leader.read_leases.lock().deadline(waits, Instant::now());
             let Some(until) = until else { return };
             // A timeout means that the holder's leases have lapsed.
             let _ = timeout_at(until, acknowledged.changed()).await;
@@ -59,7 +58,7 @@ impl Coherence {
 
     /// Extends the leases of a session, if it has any.
     pub(super) async fn renew_leases(&self, session: SessionId) -> Option<ReadLeaseGrant> {
-        let generation = lock(&self.leader.read_leases).renew(session, Instant::now())?;
+        let generation = self.leader.read_leases.lock().renew(session, Instant::now())?;
         self.still_leads().await.ok()?;
         Some(ReadLeaseGrant { generation, ..ReadLeaseGrant::default() })
     }
@@ -74,13 +73,13 @@ impl Coherence {
     ) -> Result<FsReply, Status> {
         let now = Instant::now();
         let until = now + Duration::from_millis(u64::from(wait_ms.min(MAX_WAIT_MS)));
-        if lock(&self.leader.read_leases).acknowledge(session, leader_nonce, acknowledged, now) {
+        if self.leader.read_leases.lock().acknowledge(session, leader_nonce, acknowledged, now) {
             self.leader.recalls_acknowledged.send_modify(|n| *n += 1);
         }
         let mut leading = self.ctx.leading.subscribe();
         loop {
             let (leader_nonce, Recalls { number, inodes, entries }, more) =
-                lock(&self.leader.read_leases).pending_recalls(session, Instant::now());
+                self.leader.read_leases.lock().pending_recalls(session, Instant::now());
             // The session may have ended during the wait. The client then has a new one.
             self.session(Some(session))?;
             if !inodes.is_empty() || Instant::now() >= until {

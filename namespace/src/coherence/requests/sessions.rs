@@ -9,6 +9,7 @@ use wire::meta::{
 };
 use wire::net::Peer;
 use wire::status::Status;
+use wire::version::HOST_EVENTS;
 
 use crate::bricks::free_space;
 use crate::coherence::Coherence;
@@ -18,7 +19,6 @@ use crate::command::{NewSession, Op, Outcome};
 use crate::error::Error;
 use crate::store::keys;
 use crate::store::records::Session;
-use crate::sync::lock;
 use crate::txn::load;
 
 /// The longest host name or mount point of a session.
@@ -45,7 +45,7 @@ impl Coherence {
             SessionClass::Ha => (self.ctx.config.ha_session_ttl, self.ctx.config.ha_session_renew),
         };
         let begin = async || {
-            if !lock(&self.leader.sessions).is_latest(new.client, attempt, Instant::now()) {
+            if !self.leader.sessions.lock().is_latest(new.client, attempt, Instant::now()) {
                 return Err(Status::Busy);
             }
             self.ctx.propose(Op::BeginOwnedSession { new: new.clone(), owner: peer.identity.node }).await
@@ -76,13 +76,13 @@ impl Coherence {
         let reported_at = open.is_some().then_some(map);
         // The open files are recorded first, because orphans are freed as soon as all sessions have reported.
         for (ino, access) in open.into_iter().flatten() {
-            if !lock(&self.leader.opens).open(session, seq, ino, access) {
+            if !self.leader.opens.lock().open(session, seq, ino, access) {
                 tracing::warn!(%session, %ino, "a session reported an open file that is already being freed");
             }
         }
-        let renewed = lock(&self.leader.sessions).renew(session, Instant::now(), reported_at);
+        let renewed = self.leader.sessions.lock().renew(session, Instant::now(), reported_at);
         let Some(send_open_files) = renewed else {
-            lock(&self.leader.opens).end_session(session);
+            self.leader.opens.lock().end_session(session);
             return Err(Status::SessionGone);
         };
         if reported_at.is_some() {
@@ -103,7 +103,7 @@ impl Coherence {
     pub(super) async fn await_eviction(&self, matches: impl Fn(SessionId) -> bool) -> bool {
         let (now, mut releases) = (Instant::now(), self.leader.releases.subscribe());
         let unresponsive: Vec<SessionId> = {
-            let mut sessions = lock(&self.leader.sessions);
+            let mut sessions = self.leader.sessions.lock();
             let unresponsive =
                 sessions.unresponsive(now).into_iter().filter(|session| matches(*session)).collect();
             for session in &unresponsive {
@@ -117,7 +117,7 @@ impl Coherence {
         }
         self.ctx.liveness_check.notify_one();
         let is_resolved =
-            |session: &SessionId| !lock(&self.leader.sessions).is_unresponsive(*session, Instant::now());
+            |session: &SessionId| !self.leader.sessions.lock().is_unresponsive(*session, Instant::now());
         while !unresponsive.iter().all(is_resolved) {
             match timeout_at(now + EVICTION_WAIT, releases.changed()).await {
                 Ok(Ok(())) => {}
@@ -135,7 +135,7 @@ impl Coherence {
 
     /// Evicts a session at the administrator's request.
     pub(crate) async fn end_session(&self, session: SessionId) -> Result<ClusterReply, Status> {
-        self.ctx.propose(Op::EndSession { session, clean: false }).await?;
+        self.propose_after_deposits(session, Op::EndSession { session, clean: false }).await?;
         tracing::warn!(%session, "a session was ended by the administrator");
         Ok(ClusterReply::Done)
     }
@@ -146,15 +146,16 @@ impl Coherence {
     /// The request has no session, or the session has ended.
     pub(crate) fn session(&self, session: Option<SessionId>) -> Result<SessionId, Status> {
         let session = session.ok_or(Status::Malformed)?;
-        if lock(&self.leader.sessions).exists(session) { Ok(session) } else { Err(Status::SessionGone) }
+        if self.leader.sessions.lock().exists(session) { Ok(session) } else { Err(Status::SessionGone) }
     }
 
     /// The status of each session, in the order of their numbers.
     pub(crate) fn session_statuses(&self) -> Result<Vec<SessionStatus>, Error> {
-        let renewals = lock(&self.leader.sessions).last_renewals(Instant::now());
+        let renewals = self.leader.sessions.lock().last_renewals(Instant::now());
         let mut sessions = Vec::with_capacity(renewals.len());
         for LastRenewal { session, age, is_alive } in renewals {
             let Some(record) = load::<Session>(&*self.ctx.db, &keys::session(session))? else { continue };
+            let owner = crate::txn::load(&*self.ctx.db, &crate::store::keys::owner(session))?;
             sessions.push(SessionStatus {
                 session,
                 host: record.host,
@@ -163,6 +164,7 @@ impl Coherence {
                 class: class(&*self.ctx.db, session)?,
                 heartbeat_age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
                 is_alive,
+                credential: owner.filter(|_| self.ctx.map().version() >= HOST_EVENTS).into(),
             });
         }
         sessions.sort_by_key(|s| s.session);

@@ -19,7 +19,6 @@ use wire::status::Status;
 use crate::coherence::Coherence;
 use crate::coherence::replicated::write_leases;
 use crate::command::Caller;
-use crate::sync::lock;
 use crate::tree::replicated::files;
 
 /// How long a request waits for other sessions before its client has to repeat it. It is less than a client's timeout.
@@ -58,9 +57,10 @@ impl Coherence {
             LeaseRequest::RecallTree(top) => self.recall_tree(session, top.0).await.map(|()| FsReply::Done),
             LeaseRequest::Acquire { ino, mode, resume } => self.acquire(caller, ino, mode, resume).await,
             LeaseRequest::Flush(flush) => self.flush(caller, flush).await,
+            LeaseRequest::DropPages(ino) => self.drop_pages(session, ino.0).await,
             LeaseRequest::Release(_) => self.change_lease(caller, request).await,
             LeaseRequest::Glimpsed(answers) => {
-                let mut leases = lock(&self.leader.write_leases);
+                let mut leases = self.leader.write_leases.lock();
                 answers.into_iter().for_each(|(number, written)| leases.glimpsed(session, number, written));
                 Ok(FsReply::Done)
             }
@@ -82,12 +82,12 @@ impl Coherence {
     }
 
     pub(super) fn is_unresponsive(&self, session: SessionId) -> bool {
-        lock(&self.leader.sessions).is_unresponsive(session, Instant::now())
+        self.leader.sessions.lock().is_unresponsive(session, Instant::now())
     }
 
     /// Waits for the turn of this request among those that need a file without other writers.
     pub(super) async fn enter_queue(&self, ino: Ino, until: Instant) -> Result<OwnedMutexGuard<()>, Status> {
-        let queue = lock(&self.leader.write_leases).queue(ino);
+        let queue = self.leader.write_leases.lock().queue(ino);
         timeout_at(until, queue.lock_owned()).await.map_err(|_| Status::Busy)
     }
 
@@ -173,9 +173,9 @@ impl Coherence {
         reason: RecalledFor,
     ) {
         if reason == RecalledFor::Writer {
-            lock(&self.leader.sessions).request_eviction(holder, Instant::now() + RESEND_AFTER * 2);
+            self.leader.sessions.lock().request_eviction(holder, Instant::now() + RESEND_AFTER * 2);
         }
-        lock(&self.leader.write_leases).recall(holder, ino, grant, reason);
+        self.leader.write_leases.lock().recall(holder, ino, grant, reason);
         self.leader.recall_notifiers.notify(holder);
     }
 
@@ -242,7 +242,7 @@ impl Coherence {
         // The bricks have now reported how much of a sparse file is left.
         if let FsReply::File(file) = &mut reply
             && let Ok(FsReply::Attr(now)) = self.tree.get_attr(ino)
-            && now.ctime == file.attr.ctime
+            && now.change_id() == file.attr.change_id()
         {
             file.attr.allocated_bytes = now.allocated_bytes;
         }

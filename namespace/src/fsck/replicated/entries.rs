@@ -268,6 +268,7 @@ pub fn recreate_dir(txn: &mut Txn<'_>, lost: &LostDir, repairs: &mut Repairs) ->
         epochs: Default::default(),
         overwrites: Default::default(),
         quota: Default::default(),
+        changes: Default::default(),
         parent: parent.unwrap_or(Ino::ROOT),
         next_cookie: lost.next_cookie.max(FIRST_COOKIE),
         target: Bytes::new(),

@@ -33,7 +33,7 @@ pub fn locks(txn: &mut Txn<'_>, ino: Ino, repairs: &mut Repairs) -> TxnResult<()
             report_without_path(repairs, format!("removed the locks on inode {ino}, which does not exist"));
         }
     }
-    for kind in [LockKind::Flock, LockKind::Range] {
+    for kind in LockKind::ALL {
         let key = keys::locks(ino, kind);
         if txn.load::<Vec<LockHeld>>(&key)?.is_some_and(|held| held.is_empty()) {
             txn.delete(key);

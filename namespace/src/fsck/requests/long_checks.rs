@@ -6,9 +6,10 @@
 //! 1. A check ends when its client stops polling, or when the server stops (`abandoned_check_ends`).
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use wire::meta::CheckReply;
@@ -17,7 +18,6 @@ use wire::status::Status;
 use crate::error::Error;
 use crate::fsck::Fsck;
 use crate::store::{Read, Visit};
-use crate::sync::lock;
 
 /// A check is abandoned when its client has not polled for this long.
 const ABANDONED_AFTER: Duration = Duration::from_secs(60);
@@ -28,7 +28,7 @@ pub(super) struct LastPoll(Arc<Mutex<Instant>>);
 
 impl LastPoll {
     pub(super) fn is_recent(&self) -> bool {
-        lock(&self.0).elapsed() < ABANDONED_AFTER
+        self.0.lock().elapsed() < ABANDONED_AFTER
     }
 }
 
@@ -48,7 +48,7 @@ impl Fsck {
     where
         F: Future<Output = Result<CheckReply, Status>> + Send + 'static,
     {
-        lock(&self.long_checks.0).retain(|_, check| check.last_poll.is_recent());
+        self.long_checks.0.lock().retain(|_, check| check.last_poll.is_recent());
         let last_poll = LastPoll(Arc::new(Mutex::new(Instant::now())));
         let check = Check { task: tokio::spawn(check(last_poll.clone())), last_poll };
         let [a, b, c, d, e, f, g, h, ..] = wire::net::pki::random_id().map_err(|_| Status::Busy)?;
@@ -57,8 +57,8 @@ impl Fsck {
 
     /// Waits for a running check again.
     pub(super) async fn await_check(&self, number: u64) -> Result<CheckReply, Status> {
-        let check = lock(&self.long_checks.0).remove(&number).ok_or(Status::Malformed)?;
-        *lock(&check.last_poll.0) = Instant::now();
+        let check = self.long_checks.0.lock().remove(&number).ok_or(Status::Malformed)?;
+        *check.last_poll.0.lock() = Instant::now();
         self.wait_for_check(number, check).await
     }
 
@@ -70,7 +70,7 @@ impl Fsck {
                 Err(Status::Busy)
             }
             Err(_) => {
-                lock(&self.long_checks.0).insert(number, check);
+                self.long_checks.0.lock().insert(number, check);
                 Ok(CheckReply::Running(number))
             }
         }

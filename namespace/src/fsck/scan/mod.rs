@@ -137,11 +137,11 @@ pub fn verify_in_pages(state: &dyn Read, page: usize) -> Result<Report, Error> {
     sessions::sessions(state, &mut report)?;
     sessions::locks(state, &mut report)?;
     let next_ino = numbers::counters(state, &mut report, &totals, names.highest)?;
-    let version = numbers::map(state, &mut report, next_ino)?;
+    numbers::map(state, &mut report, next_ino)?;
     numbers::changes(state, &mut report)?;
-    if let Some(version) = version.filter(|_| report.problems.is_empty()) {
+    if report.problems.is_empty() {
         // The usage derives from the other records, so it can be checked only if those are consistent.
-        sums.report(state, version, &mut report)?;
+        sums.report(state, &mut report)?;
     }
     // These come last, because some of their problems have no repair, and must not keep the usage from being checked.
     let mut leftovers = Report::default();

@@ -105,12 +105,8 @@ pub(super) fn counters(
     Ok(Some(counters.next_ino))
 }
 
-/// Checks the cluster map. Returns the cluster version, if the map is readable.
-pub(super) fn map(
-    state: &dyn Read,
-    report: &mut Report,
-    next_ino: Option<u64>,
-) -> Result<Option<u16>, Error> {
+/// Checks the cluster map.
+pub(super) fn map(state: &dyn Read, report: &mut Report, next_ino: Option<u64>) -> Result<(), Error> {
     match state.get(keys::MAP)?.map(|bytes| decode_map(keys::MAP, &bytes)) {
         None => report.add_problem("the cluster map is missing".to_owned()),
         Some(Err(error)) => report.add_problem(error.to_string()),
@@ -128,10 +124,9 @@ pub(super) fn map(
             if let Err(problem) = map.verify() {
                 report.add_problem(format!("cluster map: {problem}"));
             }
-            return Ok(Some(map.version()));
         }
     }
-    Ok(None)
+    Ok(())
 }
 
 /// Checks that the change journal has no gaps, and that it agrees with the directories' change events.

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use wire::id::Ino;
 use wire::meta::{FileKind, Limits, Usage};
-use wire::version::{Added, SCALED_UPKEEP};
+use wire::version::Added;
 
 use super::{Report, each, find, record};
 use crate::command::inconsistency::{EntryLink, Inconsistency, UsageCorrection};
@@ -16,9 +16,6 @@ use crate::error::Error;
 use crate::store::records::{BackLink, Inode, TreeUsage, UserUsage};
 use crate::store::usage::Delta;
 use crate::store::{Read, keys};
-
-/// The most inodes for which a scan lists [`Inconsistency::Usage`].
-const MAX_RECOUNTED_INODES: u64 = 10_000_000;
 
 /// The running sums, and the problems of the finished ones.
 #[derive(Default)]
@@ -142,19 +139,13 @@ impl Sums {
         Ok(())
     }
 
-    /// Compares the users' sums, and reports everything with the repairs that this cluster version has.
-    pub fn report(mut self, state: &dyn Read, version: u16, report: &mut Report) -> Result<(), Error> {
+    /// Compares the users' sums, and reports everything with its repair.
+    pub fn report(mut self, state: &dyn Read, report: &mut Report) -> Result<(), Error> {
         self.compare_users(state, report)?;
         if self.problems.is_empty() {
             return Ok(());
         }
-        if version < SCALED_UPKEEP {
-            if report.inodes <= MAX_RECOUNTED_INODES {
-                report.add_inconsistency(Inconsistency::Usage);
-            } else {
-                report.add_problem("the repair of the usage needs a finalized upgrade".to_owned());
-            }
-        } else if self.wrong_records.is_empty() {
+        if self.wrong_records.is_empty() {
             let earlier_corrections = find::<u64>(state, keys::TALLIES)?.readable().unwrap_or_default();
             let correction = UsageCorrection { earlier_corrections, ..self.correction };
             report.add_inconsistency(Inconsistency::UsageTotals(Added(correction)));

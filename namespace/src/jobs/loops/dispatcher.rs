@@ -7,6 +7,7 @@
 //! 4. For the same reason, a job waits until the next `sweep` for an idle worker while some servers have none
 //!    (`conversions_spread_over_the_servers`).
 //! 5. No job gets a worker while background work is paused. The workers keep the jobs that they have.
+//! 6. A stalled job takes no worker's room (`stalled_merges_make_way_for_others`).
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -27,7 +28,6 @@ use crate::jobs::Jobs;
 use crate::jobs::replicated::rebuilds;
 use crate::jobs::replicated::table::{Readiness, readiness, to_review};
 use crate::store::jobs::{Assignment, JobKey, Queue, assignments, page, queued};
-use crate::sync::lock;
 
 struct Dispatcher {
     jobs: Arc<Jobs>,
@@ -93,7 +93,7 @@ pub async fn run(jobs: Arc<Jobs>, mut stop: Stop) {
             () = jobs.added.notified() => false,
             Ok(()) = ended.changed() => false,
             Ok(()) = maps.changed() => {
-                let has_failed = !lock(&jobs.attempts).chains.is_empty();
+                let has_failed = !jobs.attempts.lock().chains.is_empty();
                 if !has_failed && jobs.ctx.map().pools.groups.values().all(|group| group.rebuilds.is_empty()) {
                     continue;
                 }
@@ -115,10 +115,10 @@ impl Dispatcher {
         let (mut running, mut reviewed) = (assignments(&*ctx.db)?, Vec::new());
         if is_sweep {
             (self.last_sent, reviewed) = (0, to_review(&*ctx.db, &map)?);
-            let mut attempts = lock(&jobs.attempts);
-            attempts
-                .progress
-                .retain(|id, _| running.binary_search_by_key(id, |running| running.order.id).is_ok());
+            let mut attempts = jobs.attempts.lock();
+            let is_running = |id: &u64| running.binary_search_by_key(id, |running| running.order.id).is_ok();
+            attempts.progress.retain(|id, _| is_running(id));
+            attempts.stalled.retain(|id, _| is_running(id));
             attempts.expire(Instant::now());
         }
         let Choices { assignments: assigned, missing_workers, .. } = self.choose(&map, &running, is_sweep)?;
@@ -146,7 +146,9 @@ impl Dispatcher {
         if *map.background == BackgroundRate::Paused {
             return Ok(choices);
         }
-        for running in running {
+        for running in
+            running.iter().filter(|job| !self.jobs.attempts.lock().stalled.contains_key(&job.order.id))
+        {
             choices.loads.entry(running.worker).or_default().add(running.key.queue);
         }
         if map.has_had_pools() {
@@ -185,7 +187,7 @@ impl Dispatcher {
     /// Whether a failed rebuild would only fail again.
     fn pauses(&self, map: &ClusterMap, chain: ChainId) -> Result<bool, Error> {
         let ctx = &self.jobs.ctx;
-        let Some(last) = lock(&self.jobs.attempts).chains.get(&chain).cloned() else { return Ok(false) };
+        let Some(last) = self.jobs.attempts.lock().chains.get(&chain).cloned() else { return Ok(false) };
         if last.epochs != rebuilds::epochs(map, chain)
             || last.failure.is_due(ctx.config.sweep, Instant::now())
         {
@@ -197,7 +199,7 @@ impl Dispatcher {
             }
         }
         if !last.layers.is_empty() {
-            lock(&self.jobs.attempts).chains.remove(&chain);
+            self.jobs.attempts.lock().chains.remove(&chain);
         }
         Ok(last.layers.is_empty())
     }

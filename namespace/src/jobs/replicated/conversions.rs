@@ -11,7 +11,9 @@
 //! 3. The old chunks stay for a grace, because clients may still have them in their lists.
 //! 4. A writer never waits for a conversion. It gets a new top, in the pool of the file's class.
 
+use crate::gates::LEAN_LAYERS;
 use wire::chunk::BLOCK_BYTES;
+use wire::chunk::MAX_FILE_BYTES;
 use wire::coded::{CodedLayout, MAX_GROUPS};
 use wire::id::{GroupId, Ino, PoolId};
 use wire::job::{ConvertTask, Task};
@@ -19,8 +21,9 @@ use wire::layer::{Layer, Placement};
 use wire::layout::FileLayout;
 use wire::map::ClusterMap;
 use wire::meta::FileKind;
+use wire::ranges::Ranges;
 use wire::status::FsError;
-use wire::version::LEAN_LAYERS;
+use wire::version::JOB_EXTENTS;
 
 use crate::bricks::replicated::truncations;
 use crate::coherence::replicated::write_leases;
@@ -36,7 +39,7 @@ use crate::store::records::Inode;
 use crate::store::{Read, keys};
 use crate::tree::replicated::inode_numbers::next_number;
 use crate::tree::replicated::{classes, history, layers, misplaced};
-use crate::txn::{Txn, TxnResult};
+use crate::txn::{Txn, TxnResult, load};
 
 /// Where a plan puts a file's data.
 #[derive(Debug, Clone, Copy)]
@@ -246,11 +249,32 @@ pub fn task(
     Ok(Some(ConvertTask {
         file: conversion.file,
         holes: stored::holes_of(state, &layers)?.into(),
+        known_holes: known_holes(state, map, conversion, &layers)?.into(),
         layers,
         size,
         to: Layer { data, limit, placement, written: Default::default() },
         data: if limit == 0 { source.known.within(0..size).into() } else { Default::default() },
     }))
+}
+
+/// The holes that spare a conversion a lost chain. They are those of its file, while that shows exactly the sources.
+fn known_holes(
+    state: &dyn Read,
+    map: &ClusterMap,
+    conversion: Conversion,
+    layers: &[Layer],
+) -> Result<Ranges, Error> {
+    let mut chains = layers.iter().flat_map(|layer| layer.placement.chains(map, 0..MAX_FILE_BYTES));
+    if map.version() < JOB_EXTENTS || !conversion.scope.flattens() || !chains.any(|chain| map.is_lost(chain))
+    {
+        return Ok(Ranges::default());
+    }
+    let Some(inode) = load::<Inode>(state, &keys::inode(conversion.file))? else {
+        return Ok(Ranges::default());
+    };
+    let Stack { top, backing } = stored::stack(state, conversion.file)?;
+    let shown = backing.filter(|backing| top.is_none() && backing.layer == conversion.source);
+    Ok(inode.known_holes.within(0..shown.map_or(0, |backing| backing.limit)))
 }
 
 /// A conversion is ready when the live bricks have truncated its sources.

@@ -11,10 +11,11 @@
 //! 4. A merge leaves every byte where the older lists of layers find it. A namespace that is restored from a backup has
 //!    such lists (`rollback_keeps_unchanged_files_and_snapshots`).
 
+use crate::gates::SNAPSHOT_SPACE;
 use wire::job::{MergeTask, Task};
 use wire::layer::Placement;
 use wire::map::ClusterMap;
-use wire::version::SNAPSHOT_SPACE;
+use wire::version::JOB_EXTENTS;
 
 use crate::bricks::replicated::truncations;
 use crate::error::Error;
@@ -101,11 +102,13 @@ pub fn readiness(
     if truncations::is_pending(state, map, lower.data)? || truncations::is_pending(state, map, upper.data)? {
         return Ok(Readiness::Later);
     }
+    let end = (map.version() >= JOB_EXTENTS).then_some(lower.size.max(upper.size)).into();
     let (source, destination) = source_and_destination(direction, lower, upper);
     Ok(Readiness::Ready(Task::Merge(MergeTask {
         layout,
         upper: source.listed(),
         lower: destination.listed(),
+        end,
     })))
 }
 

@@ -16,6 +16,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::gates::LEAN_LAYERS;
 use wire::chunk::BLOCK_BYTES;
 use wire::coded::MIN_CODED_BYTES;
 use wire::id::{Ino, PoolId};
@@ -24,7 +25,6 @@ use wire::map::ClusterMap;
 use wire::meta::{Class, Timestamp};
 use wire::ranges::Ranges;
 use wire::status::FsError;
-use wire::version::LEAN_LAYERS;
 
 use crate::bricks::replicated::truncations;
 use crate::store::jobs::{JobKey, Scope};

@@ -12,11 +12,11 @@
 
 use std::collections::BTreeMap;
 
+use crate::gates::PARTIAL_REBUILDS;
 use wire::id::{BrickId, ChainId, Ino};
 use wire::job::{JobOutcome, RebuildTask, Task};
 use wire::map::{ClusterMap, Group};
 use wire::status::FsError;
-use wire::version::PARTIAL_REBUILDS;
 
 use crate::bricks::replicated::groups::finish_rebuild;
 use crate::error::Error;

@@ -36,6 +36,7 @@ use crate::txn::{Txn, TxnResult};
 
 /// Whether a worker can run a job.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "it is only returned, and never stored")]
 pub enum Readiness {
     /// It can, with this order.
     Ready(Task),
@@ -178,7 +179,8 @@ pub fn report(txn: &mut Txn<'_>, session: SessionId, report: &JobReport) -> TxnR
             remove(txn, key, record);
             prunes::finish(txn, layer.0)?;
         }
-        (Work::Merge { .. } | Work::Prune(_), _) | (_, JobOutcome::Running { .. }) => {
+        (Work::Merge { .. } | Work::Prune(_), _)
+        | (_, JobOutcome::Running { .. } | JobOutcome::Stalled(_)) => {
             return Err(Status::Malformed.into());
         }
         (Work::Convert(conversion), JobOutcome::Done { allocated_bytes }) => {

@@ -21,7 +21,6 @@ use crate::jobs::loops::log::{SEGMENT_COPIES, holders};
 use crate::jobs::replicated::log::last_segment;
 use crate::store::jobs::Segment;
 use crate::store::records::decode;
-use crate::sync::lock;
 
 impl Jobs {
     /// Applies the conversions that `newest` knows and this state does not. Returns false, and applies none, if the
@@ -38,7 +37,7 @@ impl Jobs {
         }
         let is_complete = next == known || lose_data;
         let missed_before =
-            std::mem::replace(&mut lock(&self.attempts).log_missed, (!is_complete).then(Instant::now));
+            std::mem::replace(&mut self.attempts.lock().log_missed, (!is_complete).then(Instant::now));
         if !is_complete {
             if missed_before.is_none() {
                 error!(
@@ -62,7 +61,7 @@ impl Jobs {
 
     /// When the last replay has missed a segment, if it has.
     pub(crate) fn log_missed(&self) -> Option<Instant> {
-        lock(&self.attempts).log_missed
+        self.attempts.lock().log_missed
     }
 
     /// Asks the bricks for a segment, its likely holders first.

@@ -16,7 +16,6 @@ use crate::jobs::Jobs;
 use crate::jobs::replicated::rebuilds;
 use crate::jobs::space::{Bulk, Ledger};
 use crate::store::jobs::{Assignment, JobRecord, Work, assignment, job};
-use crate::sync::lock;
 
 impl Jobs {
     /// Serves a worker's report.
@@ -34,12 +33,21 @@ impl Jobs {
         let running = assignment(&*self.ctx.db, report.id).map_err(|error| self.ctx.store_failed(&error))?;
         let running = running.filter(|running| running.worker == session);
         let is_final = report.outcome.is_final();
+        if running.is_some() {
+            self.attempts.lock().stalled.remove(&report.id);
+        }
+        if let JobOutcome::Stalled(Added(reason)) = &report.outcome {
+            let Some(_) = running else { return Ok(FsReply::Superseded) };
+            self.attempts.lock().stall(report.id, reason);
+            self.added.notify_one();
+            return Ok(FsReply::Done);
+        }
         if let JobOutcome::Running { copied_bytes } = report.outcome {
             let Some(running) = &running else { return Ok(FsReply::Superseded) };
             let lack =
                 self.lack_of_space(running, copied_bytes).map_err(|error| self.ctx.store_failed(&error))?;
             let Some(reason) = lack else {
-                lock(&self.attempts).progress.insert(report.id, copied_bytes);
+                self.attempts.lock().progress.insert(report.id, copied_bytes);
                 return Ok(FsReply::Done);
             };
             report.outcome = JobOutcome::Failed(reason);
@@ -58,7 +66,7 @@ impl Jobs {
             && reply == FsReply::Done
             && job(&*self.ctx.db, key).map_err(|error| self.ctx.store_failed(&error))?.is_none()
         {
-            lock(&self.attempts).chains.remove(&task.chain);
+            self.attempts.lock().chains.remove(&task.chain);
             info!(group = %task.group, position = task.position, chain = %task.chain, "rebuilt a chain of fragments");
         }
         Ok(if is_final { reply } else { FsReply::Superseded })
@@ -84,12 +92,12 @@ impl Jobs {
                 layers.extend(rebuilds::is_in_use(&*self.ctx.db, *data)?.then_some(*data));
             }
         }
-        let (mut attempts, now) = (lock(&self.attempts), Instant::now());
+        let (mut attempts, now) = (self.attempts.lock(), Instant::now());
         attempts.progress.remove(&running.order.id);
         let reason = match outcome {
             JobOutcome::Failed(reason) => Some(reason.as_str()),
             JobOutcome::Undecodable { .. } => Some("some stripes have too few readable fragments"),
-            JobOutcome::Running { .. } | JobOutcome::Done { .. } => None,
+            JobOutcome::Running { .. } | JobOutcome::Stalled(_) | JobOutcome::Done { .. } => None,
         };
         match (&running.order.task, reason) {
             (Task::Convert(task), None) => drop(attempts.files.remove(&task.file)),
@@ -110,7 +118,7 @@ impl Jobs {
     /// repeated at once.
     pub(crate) async fn refill(&self, chain: ChainId) -> Result<ClusterReply, Status> {
         let reply = self.ctx.propose_admin(Op::Layers(Added(LayerOp::Refill(chain)))).await;
-        lock(&self.attempts).chains.remove(&chain);
+        self.attempts.lock().chains.remove(&chain);
         self.added.notify_one();
         reply
     }

@@ -31,7 +31,6 @@ use crate::jobs::space::{Bulk, Fit, Ledger};
 use crate::store::jobs::{JobKey, Queue, job, queued};
 use crate::store::records::{Inode, load};
 use crate::store::{Read, keys};
-use crate::sync::lock;
 use crate::tree::replicated::{classes, trash};
 use crate::txn::{TxnError, TxnResult};
 
@@ -102,7 +101,7 @@ impl Examiner<'_> {
         } else {
             self.findings.counts.placed += file;
             // Its conversion may have failed for a command that treats it as cold.
-            if lock(&self.jobs.attempts).files.contains_key(&ino) {
+            if self.jobs.attempts.lock().files.contains_key(&ino) {
                 Examined::Pending
             } else {
                 Examined::Settled
@@ -140,7 +139,7 @@ impl Examiner<'_> {
         let file = FileCount { files: 1, bytes: inode.size };
         let copy = self.copy_of((ino, inode), plan);
         let (sweep, now) = (self.jobs.ctx.config.sweep, Instant::now());
-        let is_due = lock(&self.jobs.attempts).files.get(&ino).map(|failure| failure.is_due(sweep, now));
+        let is_due = self.jobs.attempts.lock().files.get(&ino).map(|failure| failure.is_due(sweep, now));
         let (has_failed, pauses) = (is_due.is_some(), is_due == Some(false));
         let starts = self.action != ScanAction::Count && copy.is_ok() && !pauses && !plan.is_busy;
         if starts && let Ok(copy) = &copy {
@@ -171,7 +170,7 @@ impl Examiner<'_> {
     }
 
     fn forget_failures(&self, ino: Ino) {
-        lock(&self.jobs.attempts).files.remove(&ino);
+        self.jobs.attempts.lock().files.remove(&ino);
     }
 
     /// The copy that a plan makes, or why the plan cannot start until the cluster changes.
@@ -182,7 +181,7 @@ impl Examiner<'_> {
                 format!("bricks that pool {name} needs are down; see `brickyard status`")
             },
         )?;
-        if lock(&self.jobs.attempts).rejects(ino) {
+        if self.jobs.attempts.lock().rejects(ino) {
             return Err("too many other conversions have failed".to_owned());
         }
         let Some((placement, transfer)) = place.copy.zip(plan.transfer) else { return Ok(None) };
@@ -195,7 +194,7 @@ impl Examiner<'_> {
 
     /// Why a file's conversions keep failing. The file counts as failed even while one is repeated.
     fn lasting_failure(&self, ino: Ino) -> Option<String> {
-        let attempts = lock(&self.jobs.attempts);
+        let attempts = self.jobs.attempts.lock();
         attempts.files.get(&ino).filter(|failure| failure.is_lasting()).map(|failure| failure.reason.clone())
     }
 
@@ -205,7 +204,7 @@ impl Examiner<'_> {
             return Ok(());
         }
         let id = job(self.state, key)?.and_then(|record| record.assignment);
-        let copied = id.and_then(|id| lock(&self.jobs.attempts).progress.get(&id).copied());
+        let copied = id.and_then(|id| self.jobs.attempts.lock().progress.get(&id).copied());
         self.findings.counts.converting += file;
         self.findings.counts.copied_bytes += copied.unwrap_or(0).min(file.bytes);
         Ok(())
@@ -258,7 +257,7 @@ impl Jobs {
     ) -> Result<(T, Findings), Status> {
         let (jobs, map) = (self.clone(), self.ctx.map());
         let mut ledger = Ledger::new(&map, self.bricks.heartbeats().reports());
-        let progress = lock(&self.attempts).progress.clone();
+        let progress = self.attempts.lock().progress.clone();
         let open_groups = self.open_groups(&map, &ledger);
         let ages = Ages { now: self.ctx.read_clock().time, cold_until };
         let read = move |state: &dyn Read| -> TxnResult<(T, Findings)> {

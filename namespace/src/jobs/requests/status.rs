@@ -7,12 +7,17 @@ use crate::error::Error;
 use crate::jobs::Jobs;
 use crate::jobs::replicated::rebuilds::{self, Rebuild};
 use crate::store::jobs::{Queue, Work, queued};
-use crate::sync::lock;
 
 /// The most rebuilds in the status.
 const MAX_REBUILDS: usize = 256;
 
 impl Jobs {
+    /// The number of merges that cannot go on, and the cause of the oldest.
+    pub(crate) fn stalled_merges(&self) -> Option<(u64, String)> {
+        let stalled = &self.attempts.lock().stalled;
+        stalled.values().next().map(|cause| (stalled.len() as u64, cause.clone()))
+    }
+
     /// The part of the cluster's status. It is empty in a cluster with one pool.
     pub(crate) fn status(&self) -> Result<JobStatus, Error> {
         let (db, map) = (&*self.ctx.db, self.ctx.map());
@@ -23,7 +28,7 @@ impl Jobs {
         let running = conversions.iter().filter(|(_, record)| record.assignment.is_some()).count();
         let rebuilds = rebuilds::all(db, &map)?;
         let workers = self.coherence.sessions().copy_workers(Instant::now()).len() as u64;
-        let attempts = lock(&self.attempts);
+        let attempts = self.attempts.lock();
         let describe = |&Rebuild { record, task, .. }: &Rebuild| RebuildStatus {
             task,
             copied_bytes: record.assignment.map(|id| attempts.progress.get(&id).copied().unwrap_or(0)),

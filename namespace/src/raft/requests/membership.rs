@@ -5,18 +5,19 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 use wire::id::NodeId;
-use wire::meta::{ClusterReply, ServerRejection};
-use wire::net::{Endpoint, Role};
+use wire::meta::{ClusterReply, ServerInfo, ServerRejection};
+use wire::net::{Endpoint, Probed, Role};
 use wire::status::Status;
 use wire::timing::LEASE_AT_LEADER;
 
 use crate::config::ServerId;
 use crate::raft::Servers;
 use crate::raft::raft_log::MembershipError;
-use crate::sync::lock;
 
 /// Longer than a leadership transfer can take, even one that appears to have failed.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a new server may take to accept a connection.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Servers {
     /// Adds a server.
@@ -24,13 +25,28 @@ impl Servers {
         let Some(raft) = &self.raft else {
             return Ok(ClusterReply::ServerRejected(ServerRejection::Standalone));
         };
+        if matches!(endpoint, Endpoint::Tls(_))
+            && self.ctx.net.probe(&endpoint, PROBE_TIMEOUT).await != Probed::Listens
+        {
+            let disk = None.into();
+            let server = ServerInfo {
+                id,
+                endpoint,
+                votes: false,
+                leads: false,
+                last_log_index: None,
+                down: None,
+                disk,
+            };
+            return Ok(ClusterReply::ServerRejected(ServerRejection::Down(server)));
+        }
         reply("add", id, raft.add(id, endpoint).await)
     }
 
     /// Gives a joining host the turn to become a server.
     pub(crate) fn take_turn(&self, node: NodeId) -> ClusterReply {
         let voters = self.ctx.servers().iter().filter(|server| server.votes).count();
-        match lock(&self.turn).take(node, voters, Instant::now()) {
+        match self.turn.lock().take(node, voters, Instant::now()) {
             true => ClusterReply::Done,
             false => ClusterReply::ServerRejected(ServerRejection::TimedOut),
         }
@@ -90,7 +106,7 @@ fn reply(change: &str, id: ServerId, done: Result<(), MembershipError>) -> Resul
             Ok(ClusterReply::Done)
         }
         Err(MembershipError::Status(status)) => Err(status),
-        Err(MembershipError::Rejected(reason)) => Ok(ClusterReply::ServerRejected(reason)),
+        Err(MembershipError::Rejected(reason)) => Ok(ClusterReply::ServerRejected(*reason)),
         Err(MembershipError::Failed(error)) => {
             tracing::warn!(
                 change,

@@ -28,7 +28,7 @@ use wire::map::ClusterMap;
 use wire::net::CallError;
 use wire::rate_limit::BackgroundRate;
 use wire::status::Status;
-use wire::version::{Added, SCALED_UPKEEP};
+use wire::version::Added;
 
 use crate::bricks::requests::first_heartbeats::until_all_reported;
 use crate::command::{Op, Outcome};
@@ -123,9 +123,7 @@ async fn pass_weekly(reclaim: &Arc<Reclaim>) {
         };
         let next_page_at = Instant::now() + time;
         cursor = advance(reclaim, cursor).await;
-        if ctx.map().version() >= SCALED_UPKEEP
-            && let Err(status) = ctx.propose(Op::SaveGarbageCursor(Added(cursor))).await
-        {
+        if let Err(status) = ctx.propose(Op::SaveGarbageCursor(Added(cursor))).await {
             warn!(%status, "could not save the position of garbage collection");
         }
         sleep_until(next_page_at).await;

@@ -122,7 +122,8 @@ fn is_young(reclaim: &Reclaim, ino: Ino) -> Result<bool, Error> {
         return Ok(true);
     }
     let Some(inode) = load::<Inode>(&*reclaim.ctx.db, &keys::inode(ino))? else { return Ok(false) };
-    let min_age = if inode.size >= LARGE_FILE_BYTES { OWN_USE_REPORTED_WITHIN } else { USE_REPORTED_WITHIN };
+    let is_urgent = inode.size >= LARGE_FILE_BYTES && reclaim.tree.have_all_mounts_heard();
+    let min_age = if is_urgent { OWN_USE_REPORTED_WITHIN } else { USE_REPORTED_WITHIN };
     let now = SystemTime::now();
     // A `ctime` in the future comes from another clock.
     Ok((Timestamp::from(now - min_age)..=Timestamp::from(now)).contains(&inode.ctime))

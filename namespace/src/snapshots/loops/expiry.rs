@@ -1,12 +1,16 @@
-//! Deletes the [snapshots for jobs](crate::snapshots::replicated::job_snapshots) that have reached their age.
+//! Deletes the [snapshots for jobs](crate::snapshots::replicated::job_snapshots) that have reached their age, and releases the
+//! holds of commands that were killed (`hold_of_a_killed_command_lapses`).
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::{info, warn};
+use wire::id::Ino;
+use wire::meta::Name;
+use wire::meta::volume::{MAX_VOLUMES, SnapshotRef, is_tag_of_command};
 use wire::status::Status;
-use wire::version::Added;
+use wire::version::{Added, SAFE_ROLLBACKS};
 
 use crate::command::Op;
 use crate::command::snapshots::SnapshotOp;
@@ -16,25 +20,56 @@ use crate::context::stop::Stop;
 use crate::error::Error;
 use crate::snapshots::Snapshots;
 use crate::snapshots::replicated::job_snapshots;
+use crate::store::Read;
+use crate::store::volumes::{all_visible, volumes};
 
-/// The time between two searches, each of which reads the snapshots of all volumes.
-const SEARCH_EVERY: Duration = Duration::from_secs(3600);
+type Holds = BTreeSet<(SnapshotRef, Name)>;
+
+struct Expiry {
+    searched: Instant,
+    /// The holds of commands at that search.
+    holds: Holds,
+}
 
 /// Runs until the leader term ends.
 pub async fn run(snapshots: Arc<Snapshots>, mut stop: Stop) {
-    let mut not_before = Instant::now() + SEARCH_EVERY;
-    while snapshots.ctx.sweep(&mut stop, pass(&snapshots.ctx, &mut not_before)).await {}
+    let mut expiry = Expiry { searched: Instant::now(), holds: Holds::new() };
+    while snapshots.ctx.sweep(&mut stop, expiry.pass(&snapshots.ctx)).await {}
 }
 
-async fn pass(ctx: &Arc<Context>, not_before: &mut Instant) -> Result<(), Error> {
-    if Instant::now() < *not_before {
-        return Ok(());
+impl Expiry {
+    async fn pass(&mut self, ctx: &Arc<Context>) -> Result<(), Error> {
+        if self.searched.elapsed() < ctx.config.snapshot_search {
+            return Ok(());
+        }
+        if let Err(status) = self.release_lapsed(ctx).await.and(delete_expired(ctx).await) {
+            warn!(%status, "could not delete expired snapshots and holds; retrying");
+        }
+        self.searched = Instant::now();
+        Ok(())
     }
-    *not_before = Instant::now() + SEARCH_EVERY;
-    if let Err(status) = delete_expired(ctx).await {
-        warn!(%status, "could not delete expired snapshots of jobs; retrying in an hour");
+
+    /// Releases the holds that the last search has found too.
+    async fn release_lapsed(&mut self, ctx: &Arc<Context>) -> Result<(), Status> {
+        let earlier =
+            std::mem::replace(&mut self.holds, ctx.read_blocking(|ctx| holds_of_commands(&*ctx.db)).await?);
+        let lapsed = Vec::from_iter(earlier.intersection(&self.holds).take(PRUNE_RECORDS).cloned());
+        if !lapsed.is_empty() && ctx.map().version() >= SAFE_ROLLBACKS {
+            ctx.propose(Op::Snapshots(Added(SnapshotOp::Release(Added(lapsed))))).await?;
+        }
+        Ok(())
     }
-    Ok(())
+}
+
+fn holds_of_commands(state: &dyn Read) -> Result<Holds, Error> {
+    let mut holds = Holds::new();
+    for (volume, _) in volumes(state, Ino(0), MAX_VOLUMES)? {
+        for info in all_visible(state, volume)? {
+            let snapshot = SnapshotRef { volume, id: info.id };
+            holds.extend(info.holds.into_iter().filter(is_tag_of_command).map(|tag| (snapshot, tag)));
+        }
+    }
+    Ok(holds)
 }
 
 async fn delete_expired(ctx: &Arc<Context>) -> Result<(), Status> {

@@ -14,6 +14,7 @@ pub mod volumes;
 
 use wire::meta::volume::{VolumeReply, VolumeRequest};
 use wire::status::Status;
+use wire::version::Added;
 
 use crate::command::snapshots::SnapshotOp;
 use crate::txn::{Txn, TxnResult};
@@ -26,6 +27,7 @@ pub fn apply(txn: &mut Txn<'_>, request: &VolumeRequest) -> TxnResult<VolumeRepl
         VolumeRequest::Schedule { volume, schedule, frees_early } => {
             schedules::set(txn, *volume, schedule, **frees_early)
         }
+        VolumeRequest::FreeName(Added((volume, is_free))) => volumes::free_name(txn, *volume, *is_free),
         VolumeRequest::Take(new) => lifecycle::take(txn, new),
         VolumeRequest::Delete(snapshot) => lifecycle::delete(txn, *snapshot),
         VolumeRequest::Hold(snapshot, tag) => lifecycle::hold(txn, *snapshot, tag),
@@ -42,6 +44,12 @@ pub fn apply(txn: &mut Txn<'_>, request: &VolumeRequest) -> TxnResult<VolumeRepl
 pub fn maintain(txn: &mut Txn<'_>, op: &SnapshotOp) -> TxnResult<VolumeReply> {
     match op {
         SnapshotOp::TakeDue(volume) => schedules::take_due(txn, *volume),
+        SnapshotOp::Release(holds) => {
+            for (snapshot, tag) in &holds.0 {
+                lifecycle::release(txn, *snapshot, tag)?;
+            }
+            Ok(VolumeReply::Done)
+        }
         SnapshotOp::Evict(snapshots) => {
             for snapshot in snapshots {
                 // A snapshot that has got a hold meanwhile stays.

@@ -64,6 +64,7 @@ pub(super) fn describe(
         frees_early: volume.frees_early,
         snapshots: volume.snapshots,
         overdue_s: overdue_s(state, root, volume, now)?,
+        is_name_free: volume.is_name_free,
     })
 }
 

@@ -140,6 +140,16 @@ fn check_links(txn: &Txn<'_>, root: Ino, from: Ino) -> TxnResult<Links> {
     Ok(Links::Checked(next))
 }
 
+/// Sets whether `.snapshots` is an ordinary name below the volume's root.
+pub fn free_name(txn: &mut Txn<'_>, root: Ino, is_free: bool) -> TxnResult<VolumeReply> {
+    let Some(volume) = volume(txn, root)? else { return Ok(VolumeRejection::NotVolume.into()) };
+    if volume.unchecked_from.is_some() {
+        return Ok(VolumeRejection::NotReady.into());
+    }
+    txn.put(keys::volume(root), &Volume { is_name_free: is_free.into(), ..volume })?;
+    Ok(VolumeReply::Done)
+}
+
 /// Makes a volume an ordinary directory. Deleted snapshots count until their grace has passed, because only a volume
 /// keeps their data from being overwritten.
 pub fn remove(txn: &mut Txn<'_>, root: Ino) -> TxnResult<VolumeReply> {

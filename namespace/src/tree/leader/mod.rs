@@ -1,15 +1,17 @@
 //! The leader's volatile state about the tree. Every server keeps it, so a new leader term does not reset it.
 
-mod moves;
+pub(super) mod moves;
 pub mod watches;
 
-use std::sync::Mutex;
+use std::collections::HashMap;
 
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
+use wire::id::SessionId;
+use wire::meta::MovesPosition;
 
 use crate::command::effects::Effects;
 use crate::config::WATCHES;
-use crate::sync::lock;
 use crate::tree::leader::moves::RecentMoves;
 use crate::tree::leader::watches::Watches;
 
@@ -19,6 +21,8 @@ pub struct State {
     pub(super) watches: Mutex<Watches>,
     /// Each request that waits for a move has a receiver.
     pub(super) moves: watch::Sender<RecentMoves>,
+    /// The position of the last such request of each session.
+    pub(super) positions: Mutex<HashMap<SessionId, Option<MovesPosition>>>,
     /// Wakes the loop that frees orphans.
     pub(super) orphans: Notify,
 }
@@ -28,6 +32,7 @@ impl Default for State {
         Self {
             watches: Mutex::new(Watches::new(WATCHES)),
             moves: watch::Sender::default(),
+            positions: Mutex::default(),
             orphans: Notify::new(),
         }
     }
@@ -37,10 +42,11 @@ impl State {
     /// Applies the effects of a batch.
     pub fn observe(&self, effects: &Effects) {
         if !effects.changed.is_empty() {
-            lock(&self.watches).wake(&effects.changed);
+            self.watches.lock().wake(&effects.changed);
         }
-        if !effects.moves.is_empty() {
-            self.moves.send_modify(|recent| recent.extend(&effects.moves));
+        self.moves.send_if_modified(|recent| recent.observe(effects));
+        for session in &effects.ended {
+            self.positions.lock().remove(session);
         }
         if effects.orphans {
             self.orphans.notify_one();

@@ -9,13 +9,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use crate::gates::{SMALL_CHAINS, SMALL_FILE_RULE};
 use wire::id::{Ino, PoolId};
 use wire::layout::FileLayout;
 use wire::map::{ClusterMap, DEFAULT_NAME, Pool};
 use wire::meta::{
     Class, ClassSetting, Cold, FileKind, MAX_CLASS_SETTINGS, MAX_CLASSES, PoolRejection, PoolReply,
 };
-use wire::version::{SMALL_CHAINS, SMALL_FILE_RULE};
 
 use crate::bricks::chain::pools::{check_name, shortened};
 use crate::bricks::replicated::pools::{self, Failure};
@@ -256,8 +256,6 @@ mod tests {
     fn narrow_stripes_spread_over_all_chains() {
         let mut map = ClusterMap::new(ClusterId([1; 16]), 2);
         map.add_table((0..WIDTH).map(ChainId).collect());
-        assert_eq!(users(&map, 1, 1 << 40).iter().sum::<u32>(), WIDTH);
-        map.raise_version(SMALL_CHAINS);
         assert_eq!(users(&map, 1, 1 << 40).iter().sum::<u32>(), 32);
         // Both give a chain 10 files on average.
         for (files, bytes) in [(360, 1 << 40), (11_520, 1)] {

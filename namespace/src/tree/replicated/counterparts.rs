@@ -5,10 +5,10 @@
 //!    would be those of `rm -r`.
 //! 2. It gets the attributes when its original is removed. Most counterparts stand for directories that still exist.
 
+use crate::gates::TRASH_KEEPS_ATTRIBUTES;
 use bytes::Bytes;
 use wire::id::Ino;
 use wire::meta::{FileKind, MAX_XATTR_LIST_BYTES, What};
-use wire::version::TRASH_KEEPS_ATTRIBUTES;
 
 use crate::store::records::{Inode, decode};
 use crate::store::{Read, keys};

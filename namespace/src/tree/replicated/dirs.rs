@@ -150,6 +150,7 @@ pub fn new_inode(
         epochs: Default::default(),
         overwrites: Default::default(),
         quota: dir.quota,
+        changes: Default::default(),
         parent,
         next_cookie: FIRST_COOKIE,
         target: Bytes::new(),
@@ -206,6 +207,7 @@ pub fn mark_orphan(txn: &mut Txn<'_>, ino: Ino, never_named: bool) -> TxnResult<
         txn.put(keys::orphan(ino), &NEVER_NAMED)?;
     } else {
         txn.put(keys::orphan(ino), &())?;
+        txn.effects.removed.push(ino);
     }
     txn.counters.orphans += 1;
     txn.effects.orphans = true;

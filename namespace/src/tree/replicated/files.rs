@@ -2,14 +2,15 @@
 
 use std::ops::Range;
 
+use crate::gates::LOSS_DETECTION;
 use wire::chunk::{BLOCK_BYTES, MAX_FILE_BYTES};
 use wire::id::{Ino, SessionId};
 use wire::meta::{
-    Access, Attr, AttrChanges, DeferredSetAttr, FileKind, FsReply, LegacyFlush, Name, NewInode,
+    Access, Attr, AttrChanges, DeferredSetAttr, FileKind, FileLease, FsReply, LegacyFlush, Name, NewInode,
     ReservationChange, SetTime, Timestamp, What,
 };
 use wire::status::FsError;
-use wire::version::LOSS_DETECTION;
+use wire::version::CHANGE_COUNTER;
 
 use crate::bricks::replicated::truncations::{self, Targets};
 use crate::store::layers::stack_of;
@@ -28,6 +29,29 @@ pub fn touch_mtime(inode: &mut Inode, at: Timestamp) {
     touch_ctime(inode, at);
     inode.mtime = inode.ctime;
     inode.mtime_set = None;
+}
+
+/// Gives an inode a new [change id](Attr::change_id) for a change that no program has just made.
+pub fn count_change(txn: &Txn<'_>, inode: &mut Inode) {
+    if txn.map.version() >= CHANGE_COUNTER {
+        *inode.changes += 1;
+    } else {
+        inode.ctime = inode.ctime.next();
+    }
+}
+
+/// Sets the ctime for the flush of writes of time `at`. Programs have seen the later of both times, and the flush is no
+/// change of theirs. A ctime from before the grant always rises, because a writer's slow clock would hide its writes.
+fn touch_for_flush(txn: &Txn<'_>, ino: Ino, inode: &mut Inode, at: Timestamp) -> TxnResult<()> {
+    let lease: FileLease = txn.load(&keys::file_lease(ino))?.unwrap_or_default();
+    let is_under_grant = inode.btime.max(*lease.granted_at) < inode.ctime && inode.ctime <= txn.at;
+    let covers_mtime = inode.mtime_set.is_some() || inode.mtime <= inode.ctime;
+    if at <= inode.ctime && is_under_grant && covers_mtime {
+        count_change(txn, inode);
+    } else {
+        touch_ctime(inode, at);
+    }
+    Ok(())
 }
 
 /// `setattr`.
@@ -261,7 +285,7 @@ pub fn truncate_tail(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode, targets: Ta
 }
 
 /// Applies an attribute flush, which can only increase the size. The writes invalidate other clients' caches, so the
-/// ctime advances. The mtime does too, unless a program has set it after the writes. `then` is a `setattr` that
+/// change id rises. The mtime does too, unless a program has set it after the writes. `then` is a `setattr` that
 /// followed the writes.
 pub fn apply_flush(
     txn: &mut Txn<'_>,
@@ -303,10 +327,8 @@ pub fn apply_flush(
         None if is_written => inode.mtime = inode.mtime.next(),
         None => {}
     }
-    // The ctime advances even if no other attribute changes, because clients validate cached data by it.
     if is_written || inode != before {
-        // The ctime is the time of the write, which programs have already seen. The flush is not a change itself.
-        inode.ctime = after_late_steps(txn, written_at)?.max(inode.ctime.next());
+        touch_for_flush(txn, ino, &mut inode, after_late_steps(txn, written_at)?)?;
         txn.put_inode(ino, &inode)?;
         journal::record_inode(txn, ino, inode.kind, What::Write)?;
     }

@@ -10,11 +10,11 @@
 
 use std::ops::Range;
 
+use crate::gates::LEAN_LAYERS;
 use wire::chunk::BLOCK_BYTES;
 use wire::map::ClusterMap;
 use wire::meta::MAX_DATA_RANGES;
 use wire::ranges::Ranges;
-use wire::version::LEAN_LAYERS;
 
 use crate::error::Error;
 use crate::store::layers::{LayerId, SealedLayer, USERS_SEARCHED, User, sealed, users};

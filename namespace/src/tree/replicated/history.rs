@@ -15,11 +15,11 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
+use crate::gates::SNAPSHOT_SPACE;
 use bytes::Bytes;
 use wire::id::{Ino, SnapshotId};
 use wire::layout::FileLayout;
 use wire::meta::volume::SnapshotRef;
-use wire::version::SNAPSHOT_SPACE;
 
 use crate::config::DEEP_LAYERS;
 use crate::error::Error;

@@ -157,14 +157,14 @@ pub fn end_move(
     let is_current = inode.is_inline() && inode.ctime == base_ctime;
     if let Some(content) = content.filter(|content| is_current && content.moved_by == Some(session)) {
         delete(txn, ino, &mut inode);
-        if txn.map.version() >= wire::version::LOSS_DETECTION {
+        if txn.map.version() >= crate::gates::LOSS_DETECTION {
             inode.data.insert(0..inode.size.min(content.bytes.len() as u64));
             let tail = content.bytes.len() as u64..inode.size;
             files::add_hole(txn, &mut inode, tail);
             inode.epochs = txn.map.written_now(&inode.attr(ino).plain_layer(), 0).into();
         }
-        // The new ctime supersedes every reply that shows the file as inline.
-        inode.ctime = inode.ctime.next();
+        // This supersedes every reply that shows the file as inline.
+        files::count_change(txn, &mut inode);
         txn.put_inode(ino, &inode)?;
     }
     Ok(FsReply::Attr(inode.attr(ino)))

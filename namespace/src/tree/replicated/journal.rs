@@ -16,10 +16,10 @@
 
 use std::ops::ControlFlow;
 
+use crate::gates::SCALED_UPKEEP;
 use wire::id::{Ino, JournalIndex};
 use wire::meta::{Change, Changes, FileKind, Journal, JournalLimits, JournalPage, Name, WATCH_NAME, What};
 use wire::status::{FsError, Status};
-use wire::version::SCALED_UPKEEP;
 
 use crate::config::{JOURNAL_AGE_S, JOURNAL_ENTRIES, MAX_JOURNAL_ENTRIES};
 use crate::error::Error;

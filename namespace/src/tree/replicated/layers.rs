@@ -9,6 +9,7 @@
 //! 4. A top has the layout of its inode. That layout changes only while the top has no chunks.
 //! 5. A file whose only layer has its inode number has no record here.
 
+use crate::gates::LOSS_DETECTION;
 use wire::chunk::MAX_FILE_BYTES;
 use wire::id::{Ino, MapEpoch};
 use wire::layer::{Layer, MAX_LAYERS, Placement};
@@ -16,7 +17,6 @@ use wire::layout::FileLayout;
 use wire::map::ClusterMap;
 use wire::ranges::Ranges;
 use wire::status::FsError;
-use wire::version::LOSS_DETECTION;
 
 use crate::bricks::replicated::truncations;
 use crate::error::Error;

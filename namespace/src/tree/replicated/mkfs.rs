@@ -66,6 +66,7 @@ pub(crate) fn create(
         epochs: Default::default(),
         overwrites: Default::default(),
         quota: Default::default(),
+        changes: Default::default(),
         parent: Ino::ROOT,
         next_cookie: FIRST_COOKIE,
         target: Bytes::new(),
@@ -81,7 +82,8 @@ pub(crate) fn create(
     };
     let map = ClusterMap {
         inodes_below: counters.next_ino + inode_numbers::BLOCK,
-        ..ClusterMap::new(cluster, options.replicas)
+        // Stored logs begin from this state. The first leader raises the version.
+        ..ClusterMap::with_version(cluster, options.replicas, wire::version::FORMAT_BASE)
     };
     store.write(&BTreeMap::from([
         (keys::inode(Ino::ROOT), Some(encode(&root)?)),

@@ -23,6 +23,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::gates::TRASH_KEEPS_DIRECTORIES;
 use bytes::Bytes;
 use wire::id::Ino;
 use wire::meta::trash::{Day, numbered_name};
@@ -30,7 +31,6 @@ use wire::meta::{
     FLAGS_XATTR, FileKind, FsReply, Name, TRASH_NAME, Timestamp, TrashRule, TrashSetting, What,
 };
 use wire::status::{FsError, Status};
-use wire::version::TRASH_KEEPS_DIRECTORIES;
 
 use crate::command::Outcome;
 use crate::config::{TRASH_DEPTH, TRASHES};

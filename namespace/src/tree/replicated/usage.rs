@@ -10,27 +10,31 @@
 //!    (`reservation_counts_against_the_quota`).
 //! 5. An inode of a separate quota counts there, and not against its owner's own quota
 //!    (`separate_quota_replaces_that_of_the_user`).
+//! 6. A rollback has each file twice for a moment, so it checks the quotas itself before it begins. None stops that of root.
+//!    Any other can use twice each limit, which bounds its abuse (`quota_lets_a_running_rollback_pass`).
 //!
 //! The client keeps a file from growing past a quota. [`wire::meta::FileState::is_full`] tells it when.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
-use wire::id::Ino;
+use wire::id::{Ino, SnapshotId};
+use wire::meta::volume::{ROLLBACK_PREFIX, SnapshotRef, is_tag_of_undo};
 use wire::meta::{
     FileKind, FsReply, FsRequest, LeaseRequest, Limits, Quota, QuotaOf, SeparateQuota, Storage, Usage,
 };
 use wire::status::FsError;
-use wire::version::Added;
+use wire::version::{Added, SAFE_ROLLBACKS};
 
 use crate::command::inconsistency::Inconsistency;
 use crate::command::{Op, Outcome};
 use crate::error::Error;
-use crate::store::records::{BackLink, Inode, TreeUsage, UserUsage, decode};
+use crate::store::records::{BackLink, Inode, Listed, TreeUsage, UserUsage, decode};
 use crate::store::usage::{Account, Delta};
+use crate::store::volumes::visible;
 use crate::store::{Read, keys};
-use crate::tree::replicated::retired;
-use crate::txn::{PriorRecords, Txn, TxnResult, load};
+use crate::tree::replicated::{retired, volumes};
+use crate::txn::{PriorRecords, Txn, TxnError, TxnResult, load};
 
 /// The most directories that a walk to the root visits. A longer path is a directory cycle, which `check` finds.
 pub(super) const MAX_DEPTH: usize = 1 << 16;
@@ -77,10 +81,37 @@ pub fn update(txn: &mut Txn<'_>, op: &Op) -> TxnResult<()> {
     }
     match (apply_deltas(txn), op) {
         (Ok(totals_before), Op::Fs(request)) if is_subject_to_quota(request) => {
-            enforce_limits(txn, &totals_before)
+            match enforce_limits(txn, &totals_before, 1) {
+                Err(TxnError::Status(status)) => match user_of_rollback(txn)? {
+                    None => Err(status.into()),
+                    Some(0) => Ok(()),
+                    Some(_) => enforce_limits(txn, &totals_before, 2),
+                },
+                enforced => enforced,
+            }
         }
         (counted, _) => counted.map(drop),
     }
+}
+
+/// The user who runs the rollback that has named an entry of the current command, if one has (invariant 6).
+fn user_of_rollback(txn: &Txn<'_>) -> TxnResult<Option<u32>> {
+    if txn.map.version() < SAFE_ROLLBACKS {
+        return Ok(None);
+    }
+    for ino in txn.touched()?.into_keys() {
+        let Some(link) = txn.load::<BackLink>(&keys::back_link(ino))? else { continue };
+        let Some(listed) = txn.load::<Listed>(&keys::listed(link.parent, link.cookie))? else { continue };
+        let Some(rest) = listed.name.as_bytes().strip_prefix(ROLLBACK_PREFIX.as_bytes()) else { continue };
+        let number = String::from_utf8_lossy(rest).split('-').next().and_then(|number| number.parse().ok());
+        if let Some((id, volume)) = number.map(SnapshotId).zip(volumes::of(txn, link.parent)?)
+            && let Some(start) = visible(txn, SnapshotRef { volume, id })?
+            && start.holds.iter().any(is_tag_of_undo)
+        {
+            return Ok(Some(start.uid));
+        }
+    }
+    Ok(None)
 }
 
 /// A removal, or a rename within a directory, may create directories in a trash. It is allowed all the same.
@@ -260,17 +291,20 @@ fn exceeds_limit(before: &Usage, now: &Usage, limits: &Limits) -> bool {
     (more_files && (too_many || limits.is_reached(now))) || (now.bytes > before.bytes && too_large)
 }
 
-fn enforce_limits(txn: &Txn<'_>, totals_before: &TotalsBefore) -> TxnResult<()> {
+/// Rejects a command that has raised a usage above `factor` times its limit.
+fn enforce_limits(txn: &Txn<'_>, totals_before: &TotalsBefore, factor: u64) -> TxnResult<()> {
+    let scale = |limit: Option<u64>| limit.map(|limit| limit.saturating_mul(factor));
+    let scaled = |limits: Limits| Limits { bytes: scale(limits.bytes), files: scale(limits.files) };
     for (ino, before) in &totals_before.trees {
         let tree: Option<TreeUsage> = txn.load(&keys::tree_usage(*ino))?;
-        if tree.is_some_and(|tree| exceeds_limit(before, &tree.usage, &tree.limits)) {
+        if tree.is_some_and(|tree| exceeds_limit(before, &tree.usage, &scaled(tree.limits))) {
             return Err(FsError::QuotaExceeded.into());
         }
     }
     for (account, before) in &totals_before.users {
         let user = in_force(txn, *account)?;
         let grows = user.usage.inodes() > before.inodes() || user.usage.bytes > before.bytes;
-        if grows && exceeds_limit(before, &user.usage, &user.limits) {
+        if grows && exceeds_limit(before, &user.usage, &scaled(user.limits)) {
             return Err(FsError::QuotaExceeded.into());
         }
     }

@@ -1,7 +1,7 @@
 //! Restores the back links and the totals of [`super::usage`].
 //!
 //! [`differences`] computes all of them from all inodes, which it holds in memory. It serves the upgrade of an old state,
-//! and the repair before [`wire::version::SCALED_UPKEEP`]. Later repairs touch only the records that a scan has named.
+//! and the repair in stored logs. Later repairs touch only the records that a scan has named.
 //!
 //! 1. A correction of the totals is right whatever commands were applied since its scan, unless they have removed a
 //!    miscounted directory or have reduced a total to 0. The next scan finds what is left then

@@ -13,7 +13,6 @@ use wire::status::Status;
 use crate::command::{Op, Outcome};
 use crate::config::{JOURNAL_PAGE, WATCH_ENTRIES, WATCH_POLL_MS, WATCH_WAIT_MS};
 use crate::context::Context;
-use crate::sync::lock;
 use crate::tree::Tree;
 use crate::tree::replicated::journal;
 
@@ -27,7 +26,7 @@ struct Waiting<'a> {
 
 impl<'a> Waiting<'a> {
     fn begin(tree: &'a Tree, dir: Ino) -> Self {
-        Self { tree, dir, registration: lock(&tree.leader.watches).begin(dir) }
+        Self { tree, dir, registration: tree.leader.watches.lock().begin(dir) }
     }
 
     /// Returns when the journal should be read again, and at `until` at the latest.
@@ -43,7 +42,7 @@ impl<'a> Waiting<'a> {
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
         if let Some((number, _)) = self.registration {
-            lock(&self.tree.leader.watches).end(self.dir, number);
+            self.tree.leader.watches.lock().end(self.dir, number);
         }
     }
 }

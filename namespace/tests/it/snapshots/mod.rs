@@ -60,8 +60,11 @@ fn status_of<T>(result: TxnResult<T>) -> Result<T, Status> {
 impl World {
     /// A world with two bricks and the empty volume `/v`.
     pub fn with_volume() -> (Self, Ino) {
-        let mut world = World::new();
-        world.op(Op::RaiseVersion(Added(4))).unwrap();
+        Self::with_volume_at(wire::version::PROTOCOL_VERSION)
+    }
+
+    fn with_volume_at(version: u16) -> (Self, Ino) {
+        let mut world = World::at_version(version);
         world.op(Op::AddBricks((0..2).map(|id| registration(id, 1, Endpoint::Memory(1))).collect())).unwrap();
         let root = world.make_volume(ROOT, "v");
         (world, root)

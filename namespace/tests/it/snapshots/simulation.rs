@@ -17,6 +17,7 @@ use bytes::Bytes;
 use namespace::command::Op;
 use namespace::command::bricks::TruncationAck;
 use namespace::command::snapshots::{LayerOp, SnapshotOp};
+use namespace::gates::LEAN_LAYERS;
 use namespace::jobs::replicated::rebuilds;
 use namespace::jobs::replicated::table::to_review;
 use namespace::reclaim::replicated::compaction::expired;
@@ -35,7 +36,7 @@ use wire::meta::volume::*;
 use wire::meta::*;
 use wire::ranges::Ranges;
 use wire::status::Status;
-use wire::version::{Added, LEAN_LAYERS};
+use wire::version::Added;
 
 use super::bricks::{Bricks, CHUNK, Data, chunks, layers_of};
 use super::copy::{Reader, Tree, diff, patch, paths};
@@ -85,13 +86,11 @@ struct Simulation {
 
 impl Simulation {
     fn new(seed: u64) -> Self {
-        let (mut world, volume) = World::with_volume();
+        // A quarter of the histories follow the rules by which the log of release 0.3.0 is replayed.
+        let version = if seed % 4 == 3 { LEAN_LAYERS - 1 } else { wire::version::PROTOCOL_VERSION };
+        let (mut world, volume) = World::with_volume_at(version);
         let (outside, worker) = (world.mkdir(ROOT, "outside"), world.open_session(2));
         let random = Random(seed);
-        // The other histories are those of a cluster whose upgrade is not finalized.
-        if seed % 4 != 3 {
-            world.op(Op::RaiseVersion(Added(LEAN_LAYERS))).unwrap();
-        }
         if seed.is_multiple_of(3) {
             world.enable_trash(ROOT);
         }

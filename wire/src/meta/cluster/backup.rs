@@ -5,8 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::meta::{AuthorityText, ServerInfo};
 
-/// A request for a backup. A caller may send it at any cluster version, because nothing stores it. A leader of protocol 3
-/// replies [`Status::Malformed`](crate::status::Status::Malformed).
+/// A request for a backup. A caller may send it at any cluster version, because nothing stores it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BackupRequest {
     /// Takes a snapshot that has every acknowledged change. -> `Begun`

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::fingerprint::MapFingerprint;
 use crate::id::{BootId, BrickId, ChainId, MapEpoch, NodeId, StoreId};
 use crate::net::Endpoint;
-use crate::version::Since;
+use crate::version::{Added, Since};
 
 /// The identity and address with which a brick registers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,7 +36,6 @@ pub struct BrickReport {
     /// The size of its disk, or of its share of a shared disk, or 0 if unknown. Other programs may use part of it.
     pub disk_bytes: u64,
     /// How long its disk has had a request outstanding without completing any, in milliseconds.
-    #[serde(rename = "silent_ms")]
     pub disk_stall_ms: u32,
     /// The number of its chunks.
     pub chunks: u64,
@@ -93,12 +92,30 @@ impl BrickReport {
     pub fn is_full(&self) -> bool {
         is_full(self.total_bytes.max(self.disk_bytes), self.free_bytes)
     }
+
+    /// Whether new files avoid the brick, or would not return to it. See [`has_space`].
+    pub fn is_low_on_space(&self) -> bool {
+        !has_space(self.total_bytes.max(self.disk_bytes), self.free_bytes, MIN_FREE_BYTES, false)
+    }
 }
 
 /// A brick is full if less than one part in this many of its disk is free.
 const FULL_PART: u64 = 100;
 /// A brick is also full if it has fewer free bytes than this.
 const FULL_BYTES: u64 = 16 << 20;
+
+/// A brick closes when less than its size divided by this is free. It reopens with that much more.
+const CLOSE_DIVISOR: u64 = 32;
+/// A brick also closes below this many free bytes, which a fast link fills in a second or two.
+pub const MIN_FREE_BYTES: u64 = 2 << 30;
+/// Caps [`MIN_FREE_BYTES`] at the brick's size divided by this.
+const MIN_FREE_DIVISOR: u64 = 4;
+
+/// Whether a disk has space for new files, if `min_free_bytes` are to stay free. `is_open` means that it takes new files now.
+pub fn has_space(total_bytes: u64, free_bytes: u64, min_free_bytes: u64, is_open: bool) -> bool {
+    let closes_below = (total_bytes / CLOSE_DIVISOR).max(min_free_bytes.min(total_bytes / MIN_FREE_DIVISOR));
+    free_bytes >= closes_below + if is_open { 0 } else { total_bytes / CLOSE_DIVISOR }
+}
 
 /// Whether a disk is nearly out of space. A new replica on it waits for free space. A disk of unknown size is not full.
 pub fn is_full(total_bytes: u64, free_bytes: u64) -> bool {
@@ -119,24 +136,36 @@ pub struct NewBrick {
     pub endpoint: Endpoint,
 }
 
+/// The disk of a brick, as a person finds it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Device {
+    /// Its path on its host, such as `/dev/sdb`.
+    pub path: String,
+    /// Its serial number, if it reports one.
+    pub serial: Option<String>,
+    /// The brick's directory on it, unless that is too long.
+    pub dir: Option<String>,
+}
+
+impl Device {
+    /// The most bytes of each text.
+    pub const MAX_BYTES: usize = 128;
+}
+
 /// Identifies the newest map that a brick has seen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename = "MapMemory")]
 pub struct SeenMap {
     /// Its epoch.
     pub epoch: MapEpoch,
     /// Its fingerprint, which distinguishes it from another map with the same epoch.
-    #[serde(rename = "mark")]
     pub fingerprint: MapFingerprint,
 }
 
 /// The administrator's settings and orders for the bricks, which the map does not hold.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename = "Wishes")]
 pub struct DesiredState {
     /// How many bricks of a new cluster must register before the namespace forms chains. 0 means one for each replica,
     /// on different hosts.
-    #[serde(rename = "birth_bricks")]
     pub initial_bricks: u32,
     /// The id of the next brick. Ids are never reused.
     pub next_brick: u32,
@@ -147,7 +176,6 @@ pub struct DesiredState {
     /// How long a brick may be dead before its chains get other replicas, in milliseconds.
     pub repair_after_ms: u64,
     /// The most new replicas that one brick helps to fill at a time. Resyncs of chains that it was in do not count.
-    #[serde(rename = "syncs_a_brick")]
     pub syncs_per_brick: u32,
     /// The draining bricks whose data may move to places where it survives the loss of fewer hosts.
     pub forced: Since<5, BTreeSet<BrickId>>,
@@ -157,6 +185,10 @@ pub struct DesiredState {
     pub manual_rebalancing: Since<5, bool>,
     /// See [`DesiredState::restart_wait_ms`].
     pub restart_after_ms: Since<5, Option<u64>>,
+    /// The findings that the administrator has accepted, by their ids or kinds. The namespace only stores them.
+    pub accepted: Since<6, BTreeSet<String>>,
+    /// Whether the default pool gets its second copy as soon as a second disk exists. A choice of copies ends that.
+    pub awaits_second_disk: Since<6, bool>,
 }
 
 /// The default of [`DesiredState::repair_after_ms`].
@@ -165,6 +197,11 @@ const REPAIR_AFTER_MS: u64 = 5 * 60_000;
 const RESTART_WAIT_MS: u64 = 30 * 60_000;
 
 impl DesiredState {
+    /// The most entries of [`DesiredState::accepted`].
+    pub const MAX_ACCEPTED: usize = 1000;
+    /// The most bytes of each.
+    pub const MAX_FINDING_BYTES: usize = 256;
+
     /// The defaults: repair after 5 minutes, and two new replicas at a time for each brick.
     pub fn new(birth_bricks: u32) -> Self {
         Self {
@@ -178,6 +215,8 @@ impl DesiredState {
             maintenance: Since::default(),
             manual_rebalancing: Since::default(),
             restart_after_ms: Since::default(),
+            accepted: Since::default(),
+            awaits_second_disk: Since::default(),
         }
     }
 
@@ -196,7 +235,6 @@ pub struct SettingsChange {
     /// See [`DesiredState::repair_after_ms`].
     pub repair_after_ms: Option<u64>,
     /// See [`DesiredState::syncs_per_brick`]. The range is 1 to 64.
-    #[serde(rename = "syncs_a_brick")]
     pub syncs_per_brick: Option<u32>,
     /// See [`DesiredState::manual_rebalancing`].
     pub manual_rebalancing: Since<5, Option<bool>>,
@@ -227,11 +265,16 @@ pub enum Order {
     Background(crate::rate_limit::BackgroundRate),
     /// Sets the I/O limit of a job or a user. A limit without rates removes it.
     LimitIo(crate::io_limit::IoLimit),
+    /// Adds a finding to [`DesiredState::accepted`].
+    Accept(Added<6, String>),
+    /// Removes one.
+    EndAcceptance(Added<6, String>),
+    /// Sets [`DesiredState::awaits_second_disk`], if the default pool has one copy.
+    AwaitSecondDisk(Added<6, ()>),
 }
 
 /// Why the namespace rejected a command about a brick. Nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename = "BrickRefusal")]
 pub enum BrickRejection {
     /// No brick has this id.
     Unknown,
@@ -244,14 +287,12 @@ pub enum BrickRejection {
     /// Fewer bricks would remain than a chain has replicas.
     TooFewBricks {
         /// The number of bricks that would remain.
-        #[serde(rename = "left")]
         remaining: u32,
         /// The replication factor.
         replicas: u8,
     },
     /// The brick is alive, and has yet to hand off this many chunks of chains that it has left. `None` if it has not
     /// reported the number yet.
-    #[serde(rename = "Leftovers")]
     HandoffPending(Option<u64>),
     /// The remaining bricks could not hold a pool.
     Pool(crate::version::Added<4, super::PoolRejection>),
@@ -259,10 +300,8 @@ pub enum BrickRejection {
 
 /// Why the namespace did not adopt the bricks' newest map. Nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename = "AdoptRefusal")]
 pub enum AdoptRejection {
     /// No brick has reported a newer map than the namespace has.
-    #[serde(rename = "NotBehind")]
     NotRolledBack,
     /// These bricks may have seen a newer map.
     WaitsFor(BTreeSet<BrickId>),

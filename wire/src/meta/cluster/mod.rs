@@ -14,8 +14,8 @@ mod upgrade;
 
 pub use backup::{BackupReply, BackupRequest};
 pub use bricks::{
-    AdoptRejection, BrickRegistration, BrickRejection, BrickReport, DesiredState, DiskShare, NewBrick, Order,
-    SeenMap, SettingsChange, is_full,
+    AdoptRejection, BrickRegistration, BrickRejection, BrickReport, DesiredState, Device, DiskShare,
+    MIN_FREE_BYTES, NewBrick, Order, SeenMap, SettingsChange, has_space, is_full,
 };
 pub use clock::{ClockReading, ClockSkew, MAX_CLOCK_STEP, slewed};
 pub use loss::{Loss, LossReport};

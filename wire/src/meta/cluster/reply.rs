@@ -28,10 +28,8 @@ pub enum ClusterReply {
         /// The newest map epoch.
         map: MapEpoch,
         /// The namespace has restarted and does not know the session's open files. The next renewal must list them.
-        #[serde(rename = "tell_open")]
         send_open_files: bool,
         /// No brick that takes new files is close to full, so a `close` need not wait to report `ENOSPC`.
-        #[serde(rename = "has_room")]
         has_space: bool,
         /// The answer to the request's `query`.
         news: crate::version::Since<4, Option<crate::meta::RenewalNews>>,
@@ -52,13 +50,10 @@ pub enum ClusterReply {
     /// The id of the new brick.
     Added(BrickId),
     /// A command about a brick was rejected.
-    #[serde(rename = "Refused")]
     Rejected(BrickRejection),
     /// The namespace servers.
-    #[serde(rename = "Members")]
     Servers(Vec<ServerInfo>),
     /// A command about a namespace server was rejected.
-    #[serde(rename = "MemberRefused")]
     ServerRejected(ServerRejection),
     /// The certificate and key of the cluster's certificate authority.
     Authority(AuthorityText),
@@ -68,19 +63,15 @@ pub enum ClusterReply {
     /// The range and the limits of the change journal.
     Journal(Journal),
     /// The namespace was rolled back, and does not admit the brick yet.
-    #[serde(rename = "Behind")]
     RolledBack {
         /// The brick has seen a newer map than the namespace knows, and must send it.
-        #[serde(rename = "tell_map")]
         send_map: bool,
     },
     /// The namespace adopted the bricks' newest map, which has this epoch.
     Adopted(MapEpoch),
     /// The namespace did not adopt a map.
-    #[serde(rename = "AdoptRefused")]
     AdoptRejected(AdoptRejection),
     /// The map, for a session that must release locks.
-    #[serde(rename = "Recalls")]
     LockRecalls {
         /// The map.
         map: ClusterMap,
@@ -91,31 +82,24 @@ pub enum ClusterReply {
     LockWaiters(Vec<LockWaiter>),
     /// The heartbeat was accepted, and the namespace has requests for a brick that it cannot connect to. The brick
     /// answers each with [`PiggybackedReply`](super::ClusterRequest::PiggybackedReply).
-    #[serde(rename = "Errands")]
     Piggybacked {
         /// The newest map epoch.
         map: MapEpoch,
         /// The requests, each with its number.
-        #[serde(rename = "calls")]
         requests: Vec<(u64, BrickRequest)>,
     },
     /// Other clients wait for leases or delegations that the session holds.
-    #[serde(rename = "Wanted")]
     LeaseRecalls {
         /// The recalled write leases, and the glimpses.
         files: LeaseRecalls,
         /// The recalled delegations, see [`FsRequest::TakeDelegation`](crate::meta::FsRequest::TakeDelegation).
-        #[serde(rename = "estates")]
         delegations: Vec<Ino>,
     },
     /// Whether a namespace server has contact with a quorum.
-    #[serde(rename = "Hears")]
     QuorumStatus {
         /// How long it has had contact with neither a quorum nor a leader. `None` if it has contact, or just lost it.
-        #[serde(rename = "cut_off")]
         partitioned: Option<Downtime>,
         /// The index of its last applied log entry. `None` if it cannot serve stale reads.
-        #[serde(rename = "has")]
         applied: Option<u64>,
         /// Its map, if it is partitioned and the map is newer than the caller's.
         map: Option<Box<ClusterMap>>,

@@ -66,16 +66,13 @@ pub enum ClusterRequest {
     },
     /// Registers a brick that has started. The history from its disk lets the namespace detect a rollback of either
     /// side. -> `Map` or `RolledBack`
-    #[serde(rename = "ComeUp")]
     #[strum(serialize = "come_up")]
     Register {
         /// The brick's identity and address.
         brick: BrickRegistration,
         /// Its incarnations, with the current one last. It is empty if the disk has no record of them.
-        #[serde(rename = "lives")]
         incarnations: Vec<BootId>,
         /// The newest map of any incarnation, if the disk has a record of it.
-        #[serde(rename = "saw")]
         seen: Option<SeenMap>,
         /// See [`BrickReport::records`].
         records: u64,
@@ -89,7 +86,6 @@ pub enum ClusterRequest {
         /// The epoch of its map, or 0 if this incarnation has no map yet.
         map: MapEpoch,
         /// The fingerprint of that map, if it has one.
-        #[serde(rename = "mark")]
         fingerprint: Option<MapFingerprint>,
         /// Its state.
         report: BrickReport,
@@ -125,7 +121,6 @@ pub enum ClusterRequest {
     AddBrick(NewBrick),
     /// Announces a brick's clean shutdown. It has stopped serving, and its acknowledged writes are durable or about to
     /// be. -> `Done`
-    #[serde(rename = "Farewell")]
     #[strum(serialize = "farewell")]
     BrickStopping {
         /// The brick.
@@ -164,11 +159,9 @@ pub enum ClusterRequest {
     /// Changes settings. -> `Done`
     Configure(SettingsChange),
     /// Lists the namespace servers, as the receiver knows them. -> `Servers`
-    #[serde(rename = "Members")]
     #[strum(serialize = "members")]
     Servers,
     /// Adds a running server that waits to join. -> `Done` once it votes, or `ServerRejected`
-    #[serde(rename = "AddMember")]
     #[strum(serialize = "add_member")]
     AddServer {
         /// The id that the server has chosen.
@@ -177,14 +170,12 @@ pub enum ClusterRequest {
         endpoint: Endpoint,
     },
     /// Removes a server permanently. -> `Done` or `ServerRejected`
-    #[serde(rename = "RemoveMember")]
     #[strum(serialize = "remove_member")]
     RemoveServer {
         /// The server.
         id: u64,
     },
     /// Makes another server the leader. -> `Done` or `ServerRejected`
-    #[serde(rename = "Lead")]
     #[strum(serialize = "lead")]
     TransferLeadership {
         /// The new leader.
@@ -230,14 +221,12 @@ pub enum ClusterRequest {
         /// The brick.
         brick: BrickId,
         /// The newest map that it has seen.
-        #[serde(rename = "saw")]
         seen: SeenMap,
         /// The timeout, in milliseconds. The namespace caps it at 30,000.
         wait_ms: u32,
     },
     /// Sends a brick's newest map after a `RolledBack` reply asked for it. -> `RolledBack`, or `Done` if the map is not
     /// new to the namespace
-    #[serde(rename = "Saw")]
     #[strum(serialize = "saw")]
     ReportMap {
         /// The brick.
@@ -258,13 +247,11 @@ pub enum ClusterRequest {
     /// Lists the blocked lock requests. -> `LockWaiters`
     LockWaiters,
     /// Admits a rolled-back brick with its current data at its next registration. -> `Done` or `Rejected`
-    #[serde(rename = "TakeBack")]
     #[strum(serialize = "take_back")]
     ForceAdmit(BrickId),
     /// Evicts a client by ending its session. -> `Done`
     EndSession(SessionId),
     /// A brick's reply to a request in [`Piggybacked`](super::ClusterReply::Piggybacked). -> `Done`
-    #[serde(rename = "Carried")]
     #[strum(serialize = "carried")]
     PiggybackedReply {
         /// The number of the request.
@@ -273,7 +260,6 @@ pub enum ClusterRequest {
         answer: Result<BrickReply, Status>,
     },
     /// Asks whether the receiving server is the leader or has contact with one. -> `QuorumStatus`
-    #[serde(rename = "Hears")]
     #[strum(serialize = "hears")]
     QuorumStatus {
         /// The epoch of the caller's newest map.
@@ -310,6 +296,8 @@ pub enum ClusterRequest {
     TakeTurn(Added<5, ()>),
     /// Reports the load of a mount, or reads that of the cluster. -> `Done` or `Load`
     Load(Added<5, crate::meta::load::LoadRequest>),
+    /// A brick server names the device of one of its bricks. -> `Done`
+    ReportDevice(Added<6, (BrickId, super::Device)>),
 }
 
 #[cfg(test)]
@@ -330,7 +318,7 @@ mod tests {
         };
         let register =
             ClusterRequest::Register { brick, incarnations: vec![BootId(9)], seen: Some(saw), records: 5 };
-        let map = Box::new(ClusterMap::new(ClusterId([1; 16]), 2));
+        let map = Box::new(ClusterMap::with_version(ClusterId([1; 16]), 2, crate::version::FORMAT_BASE));
         let golden: [(ClusterRequest, String); 5] = [
             (
                 register,
@@ -349,7 +337,7 @@ mod tests {
             (ClusterRequest::FreeLost, "1e".to_owned()),
         ];
         for (request, hex) in golden {
-            let bytes = postcard::to_allocvec(&request).unwrap_or_default();
+            let bytes = postcard::to_vec(&request).unwrap_or_default();
             assert_eq!(bytes.iter().map(|b| format!("{b:02x}")).collect::<String>(), hex, "{request:?}");
             assert_eq!(postcard::from_bytes(&bytes), Ok(request));
         }

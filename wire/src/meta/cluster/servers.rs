@@ -7,7 +7,6 @@ use crate::version::Since;
 
 /// A namespace server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename = "MemberInfo")]
 pub struct ServerInfo {
     /// Its permanent id.
     pub id: u64,
@@ -18,10 +17,8 @@ pub struct ServerInfo {
     /// Whether it is the leader.
     pub leads: bool,
     /// The index of its last log entry, as far as the leader knows.
-    #[serde(rename = "has")]
     pub last_log_index: Option<u64>,
     /// Set if it does not answer the leader. Only a reply from the leader sets it.
-    #[serde(rename = "away")]
     pub down: Option<Downtime>,
     /// Its disk, as the server has last reported it. The leader knows those of all servers, and a follower only its own.
     pub disk: Since<5, Option<ServerDisk>>,
@@ -85,7 +82,6 @@ impl ServerDisk {
 
 /// How long a namespace server has been out of contact.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename = "Away")]
 pub struct Downtime {
     /// The duration, in milliseconds.
     pub ms: u64,
@@ -95,38 +91,29 @@ pub struct Downtime {
 
 /// Why the namespace rejected a command about its servers. Nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename = "MemberRefusal")]
 pub enum ServerRejection {
     /// No voting server has this id.
     Unknown,
     /// The server is the leader. Leadership must be transferred first.
-    #[serde(rename = "Leads")]
     IsLeader,
     /// This existing server has the same id or the same address, but not both.
-    #[serde(rename = "Contradicts")]
     Conflicts(ServerInfo),
     /// The namespace runs without Raft, as under `brickyard up`, and accepts no further servers.
-    #[serde(rename = "Alone")]
     Standalone,
     /// The server did not catch up in time, or other servers did not answer. The command may be repeated.
     TimedOut,
     /// Too few of the remaining servers answer to form a quorum, so the namespace would stop serving.
-    #[serde(rename = "LeavesNoMajority")]
     LosesQuorum {
         /// The remaining servers that do not answer.
-        #[serde(rename = "silent")]
         unresponsive: Vec<ServerInfo>,
         /// The number of remaining servers.
-        #[serde(rename = "left")]
         remaining: u32,
     },
-    /// The server does not answer, so it cannot become the leader.
-    #[serde(rename = "Away")]
+    /// The server does not answer, so it can neither join nor become the leader.
     Down(ServerInfo),
     /// The server did not catch up with the log in time, so it cannot become the leader yet.
     Lags {
         /// The server.
-        #[serde(rename = "member")]
         server: ServerInfo,
         /// The number of log entries that it lacks.
         entries: u64,

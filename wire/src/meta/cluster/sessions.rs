@@ -36,10 +36,8 @@ pub enum SessionClass {
 
 /// Orders a process's attempts to open a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename = "Attempt")]
 pub struct SessionAttempt {
     /// A random id of the process.
-    #[serde(rename = "life")]
     pub incarnation: BootId,
     /// Increases with each attempt of that process.
     pub number: u64,

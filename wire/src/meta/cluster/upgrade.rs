@@ -7,8 +7,7 @@ use crate::map::ClusterMap;
 use crate::meta::{ServerInfo, SessionStatus};
 use crate::net::Endpoint;
 
-/// A request about the cluster version. A caller may send it at any cluster version, because nothing stores it. A
-/// leader of protocol 3 replies [`Status::Malformed`](crate::status::Status::Malformed).
+/// A request about the cluster version. A caller may send it at any cluster version, because nothing stores it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UpgradeRequest {
     /// Lists the version of each process.

@@ -74,7 +74,6 @@ pub struct AttrChanges {
 
 /// A `setattr` that the client flushes together with the writes before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename = "LateChanges")]
 pub struct DeferredSetAttr {
     /// The changes.
     pub changes: AttrChanges,
@@ -84,7 +83,6 @@ pub struct DeferredSetAttr {
 
 /// The attribute flush of protocol 1, see [`FsRequest::is_retired`](super::FsRequest::is_retired).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename = "WriteReport")]
 pub struct LegacyFlush {
     /// The size becomes at least this.
     pub end: u64,
@@ -93,7 +91,6 @@ pub struct LegacyFlush {
     /// The change in the bytes allocated for one replica.
     pub allocated_delta_bytes: i64,
     /// The file's `ctime` as the client knew it when it sent the first of these writes to the bricks.
-    #[serde(rename = "knew")]
     pub known_ctime: Timestamp,
 }
 

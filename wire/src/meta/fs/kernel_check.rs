@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::Ino;
 use crate::meta::Attr;
-use crate::version::{CHECKED_OWNERSHIP, CHECKED_PERMISSIONS, Since};
+use crate::version::Since;
 
 /// The result of the kernel's lookup of an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,12 +62,6 @@ impl Ownership {
     /// The condition for a request that clears bits of this mode. Such a request must not undo a `chmod`.
     pub fn with_permissions(attr: &Attr) -> Ownership {
         Ownership { permissions: Since(Some(attr.mode & 0o777)), ..Ownership::of(attr) }
-    }
-
-    /// The part that a request may carry at a cluster version.
-    pub fn for_version(self, version: u16) -> Option<Ownership> {
-        let permissions = Since(self.permissions.0.filter(|_| version >= CHECKED_PERMISSIONS));
-        (version >= CHECKED_OWNERSHIP).then_some(Ownership { permissions, ..self })
     }
 
     /// Whether an inode with this owner, group and mode meets the condition.

@@ -43,7 +43,6 @@ pub struct StatFs {
 
 /// Consecutive inode numbers that are reserved for a client. It must use them in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename = "Numbers")]
 pub struct ReservedInodes {
     /// The first number.
     pub first: Ino,
@@ -101,7 +100,6 @@ pub enum FsReply {
     Changes(Changes),
     /// The answer to a retired request.
     #[allow(missing_docs)]
-    #[serde(rename = "BeenCut")]
     WasTruncated { attr: Attr, size: u64 },
     /// The directories that have a trash rule.
     Trashes(Vec<TrashSetting>),
@@ -110,58 +108,47 @@ pub enum FsReply {
     /// Usage and limits.
     Quotas(Vec<Quota>),
     /// A file with inline data.
-    #[serde(rename = "Content")]
     InlineFile {
         /// Attributes.
         attr: Attr,
         /// The start of the file. Zeros follow up to its size.
-        #[serde(rename = "content")]
         data: Bytes,
         /// The session that is moving the data to the bricks.
-        #[serde(rename = "taken_by")]
         moved_by: Option<SessionId>,
         /// This map blocks every evicted session that began such a move earlier.
         map: MapEpoch,
     },
     /// The namespace declined to store the data inline, and did nothing. These are the current attributes.
-    #[serde(rename = "NotKept")]
     NotInline(Attr),
     /// Read leases that the session must drop.
     Recalled {
         /// The leader nonce. Each leader numbers its recalls separately.
-        #[serde(rename = "reign")]
         leader_nonce: u64,
         /// The number with which the client acknowledges this recall.
         number: u64,
         /// The recalled inodes. The recall of a directory includes its entries.
         inodes: Vec<Ino>,
-        /// The directories among them whose entries have changed, each once. It is empty below
-        /// [`NAMED_RECALLS`](crate::version::NAMED_RECALLS).
+        /// The directories among them whose entries have changed, each once.
         entries: Since<4, Vec<(Ino, ChangedEntries)>>,
     },
     /// The state of a regular file.
     File(Box<FileState>),
     /// The session now holds the delegation.
-    #[serde(rename = "Estate")]
     Delegation {
         /// The directory's attributes.
         attr: Attr,
         /// The namespace's clock.
         at: Timestamp,
         /// The inode numbers that are reserved for the client.
-        #[serde(rename = "numbers")]
         reserved: ReservedInodes,
         /// Set if user quotas exist. Only this user may then create entries without a request to the namespace.
-        #[serde(rename = "only_for")]
         only_uid: Option<u32>,
     },
     /// The namespace has processed the flushed operations.
-    #[serde(rename = "Followed")]
     Flushed {
         /// The namespace's clock.
         at: Timestamp,
         /// The inode numbers that are reserved for the client.
-        #[serde(rename = "numbers")]
         reserved: ReservedInodes,
         /// The layouts of the created files that are still open.
         layouts: Vec<(Ino, FileLayout)>,
@@ -170,13 +157,11 @@ pub enum FsReply {
         failures: Vec<(u32, FsError)>,
         /// A user or directory in this flush is close to a quota. The client must release its delegations, so that the
         /// namespace checks each further operation.
-        #[serde(rename = "is_scarce")]
         is_near_quota: bool,
     },
     /// The session no longer holds the grant in the request. Nothing was done.
     Superseded,
     /// The answer to a retired request.
-    #[serde(rename = "Noted")]
     HoleRecorded(MapEpoch),
     /// A page of a listing, with read leases.
     Page(Box<Page>),

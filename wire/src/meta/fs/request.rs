@@ -227,7 +227,6 @@ pub enum FsRequest {
     /// -> `LockedBy`
     AwaitLock {
         /// The lock.
-        #[serde(rename = "wish")]
         lock: LockRequest,
         /// The timeout in milliseconds, at most 30,000. With 0, the owner leaves the wait queue.
         wait_ms: u32,
@@ -252,7 +251,6 @@ pub enum FsRequest {
         /// The last index that the caller has seen, in any directory. `None` returns the journal's current end at once.
         after: Option<JournalIndex>,
         /// The most events to return. The namespace may return fewer.
-        #[serde(rename = "most")]
         max: u32,
         /// How long to wait for the first event, in milliseconds, at most 30,000.
         wait_ms: u32,
@@ -292,7 +290,6 @@ pub enum FsRequest {
     /// [`crate::meta::MAX_QUOTAS`] entries
     ListQuotas,
     /// As `StatFs`, for one inode. If a directory above it has a quota, the limit is the size. -> `StatFs`
-    #[serde(rename = "Room")]
     #[strum(serialize = "room")]
     StatFsAt {
         /// The inode.
@@ -300,7 +297,6 @@ pub enum FsRequest {
     },
     /// Retired.
     #[allow(missing_docs)]
-    #[serde(rename = "KeepContent")]
     #[strum(serialize = "keep_content")]
     StoreInline {
         ino: Ino,
@@ -311,7 +307,6 @@ pub enum FsRequest {
         closes: bool,
     },
     /// Reads a file's inline data. -> `InlineFile`, or `Attr` if the data is on the bricks
-    #[serde(rename = "GetContent")]
     #[strum(serialize = "get_content")]
     ReadInline {
         /// The file.
@@ -319,21 +314,17 @@ pub enum FsRequest {
     },
     /// Retired.
     #[allow(missing_docs)]
-    #[serde(rename = "TakeContent")]
     #[strum(serialize = "take_content")]
     BeginInlineMove { ino: Ino },
     /// Retired.
     #[allow(missing_docs)]
-    #[serde(rename = "DropContent")]
     #[strum(serialize = "drop_content")]
     EndInlineMove { ino: Ino, of: Timestamp },
     /// Long poll for recalls of this session's read leases. -> `Recalled`
     AwaitRecall {
         /// The leader nonce of the last reply, or 0 before the first recall.
-        #[serde(rename = "reign")]
         leader_nonce: u64,
         /// The client has dropped everything that was recalled up to this number.
-        #[serde(rename = "done")]
         acknowledged: u64,
         /// The timeout in milliseconds, at most 5,000.
         wait_ms: u32,
@@ -342,17 +333,14 @@ pub enum FsRequest {
     CloseAll(Vec<(Ino, Access)>),
     /// Retired.
     #[allow(missing_docs)]
-    #[serde(rename = "TakeEnd")]
     #[strum(serialize = "take_end")]
     TakeAppendLease { ino: Ino, appended_in: Option<SessionId> },
     /// Retired.
     #[allow(missing_docs)]
-    #[serde(rename = "GiveEnd")]
     #[strum(serialize = "give_end")]
     ReleaseAppendLease { ino: Ino, turn: u64 },
     /// Requests the write delegation of a directory. Until its release, no other session reads or changes the directory
     /// or anything that is created in it. -> `Delegation`, or `Attr` if the namespace declines
-    #[serde(rename = "TakeEstate")]
     #[strum(serialize = "take_estate")]
     TakeDelegation {
         /// The directory.
@@ -360,40 +348,33 @@ pub enum FsRequest {
         /// The user who is about to create an entry.
         uid: u32,
         /// How many inode numbers to reserve, at most [`crate::meta::MAX_RESERVED_INODES`].
-        #[serde(rename = "numbers")]
         reserve: u32,
     },
     /// Releases a delegation. The client has flushed all its operations. -> `Done`
-    #[serde(rename = "GiveEstate")]
     #[strum(serialize = "give_estate")]
     ReleaseDelegation {
         /// The directory.
         dir: Ino,
     },
     /// As `FlushDelegated`, without sequence numbers. Earlier versions sent this form. -> `Flushed`
-    #[serde(rename = "Follow")]
     #[strum(serialize = "follow")]
     LegacyFlushDelegated {
         /// The operations, in order.
         steps: Vec<DelegatedStep>,
         /// How many inode numbers to reserve, at most [`crate::meta::MAX_RESERVED_INODES`].
-        #[serde(rename = "numbers")]
         reserve: u32,
     },
     /// Flushes the operations that the client has applied under its delegations. The namespace skips the steps that it
     /// has already applied, in any session. -> `Flushed`
-    #[serde(rename = "FollowOnce")]
     #[strum(serialize = "follow_once")]
     FlushDelegated {
         /// The client's incarnation. Each incarnation numbers its steps from 1.
-        #[serde(rename = "life")]
         incarnation: BootId,
         /// The sequence number of the first step.
         first: u64,
         /// The operations in order, at most [`crate::meta::MAX_FLUSH_STEPS`].
         steps: Vec<DelegatedStep>,
         /// How many inode numbers to reserve, at most [`crate::meta::MAX_RESERVED_INODES`].
-        #[serde(rename = "numbers")]
         reserve: u32,
     },
     /// Reports the close of a descriptor, possibly the last one, of an open file that has locks. For the next
@@ -405,19 +386,12 @@ pub enum FsRequest {
     },
     /// Retired.
     #[allow(missing_docs)]
-    #[serde(rename = "GetCuts")]
     #[strum(serialize = "get_cuts")]
     GetTruncations { ino: Ino },
     /// Retired.
     #[allow(missing_docs)]
-    #[serde(rename = "NoteHole")]
     #[strum(serialize = "note_hole")]
-    RecordHole {
-        ino: Ino,
-        bytes: Range<u64>,
-        #[serde(rename = "knew")]
-        known_ctime: Timestamp,
-    },
+    RecordHole { ino: Ino, bytes: Range<u64>, known_ctime: Timestamp },
     /// Opens, write leases and attribute flushes.
     Lease(LeaseRequest),
     /// A listing for a client that caches it. -> `Page`
@@ -446,6 +420,10 @@ pub enum FsRequest {
     AwaitMoves(Added<5, Option<crate::meta::MovesPosition>>),
     /// Reads the place of a directory other than the root. It recalls no delegation. -> `Place`
     EntryOf(Added<5, Ino>),
+    /// Ends a lock delegation. One that the session does not hold is ignored. -> `Done`
+    ReturnLocks(Added<6, crate::meta::ReturnedLocks>),
+    /// -> `Done`, or `Superseded` if the client has to flush the steps instead
+    Deposit(Added<6, crate::meta::Deposit>),
 }
 
 impl FsRequest {
@@ -528,6 +506,7 @@ impl FsRequest {
             | ReportOverload(_)
             | AwaitMoves(_)
             | EntryOf(_)
+            | Deposit(_)
             | TakeAppendLease { .. }
             | ReleaseAppendLease { .. } => false,
             Open { access, .. } | Close { access, .. } => *access == Access::Write,
@@ -549,6 +528,7 @@ impl FsRequest {
             | Lock(_)
             | Unlock { .. }
             | DropLocks { .. }
+            | ReturnLocks(_)
             | BreakLock { .. }
             | CreateUnnamed { .. }
             | SetQuota { .. }
@@ -624,6 +604,7 @@ impl FsRequest {
             | ReadInline { ino } => Some(*ino),
             Lease(request) => request.inode(),
             Lock(lock) | TestLock(lock) | Self::AwaitLock { lock, .. } => Some(lock.ino),
+            ReturnLocks(returned) => Some(returned.0.ino),
             Watch { dir, .. } => Some(*dir),
             Grant(request) => Some(request.0.ino),
             List(list) => Some(list.dir),

@@ -10,6 +10,7 @@ mod schedule;
 mod space;
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -24,8 +25,18 @@ pub use request::{NewSnapshot, VolumeRejection, VolumeReply, VolumeRequest};
 pub use schedule::{Period, Schedule, ScheduleError};
 pub use space::{Descent, Families, FamiliesRequest, FamilyLayer, Returning, SavedVersion, Shown};
 
-/// The unlisted directory in a volume's root through which mounts show the snapshots.
+/// The unlisted directory through which mounts show the snapshots. The name is reserved in every directory of a volume.
 pub const SNAPSHOTS_NAME: &[u8] = b".snapshots";
+/// The tag of a running command's hold begins with this. The command replaces the hold every [`IN_USE_RENEWED_EVERY`], and
+/// the leader releases one that stays for much longer. The owner of a volume can put it on any snapshot.
+pub const IN_USE_PREFIX: &str = "in-use:";
+/// See [`IN_USE_PREFIX`].
+pub const IN_USE_RENEWED_EVERY: Duration = Duration::from_secs(60);
+/// The tag with which a rollback holds its own snapshot begins with this. Only root and that snapshot's taker can set it.
+pub const UNDO_PREFIX: &str = "in-use:undo:";
+/// A rollback gives an entry a name with this beginning before it puts the entry in place. The number of its own snapshot
+/// follows. While that snapshot has a hold of [`UNDO_PREFIX`], a command on such an entry may exceed the quotas.
+pub const ROLLBACK_PREFIX: &str = ".brickyard-rollback-";
 /// The most volumes of a cluster.
 pub const MAX_VOLUMES: usize = 4096;
 /// The most snapshots of a volume: those that its schedule keeps, and those that users take.
@@ -75,6 +86,16 @@ pub struct SnapshotInfo {
     pub changed_bytes: u64,
 }
 
+/// Whether a tag is that of a [running command](IN_USE_PREFIX).
+pub fn is_tag_of_command(tag: &Name) -> bool {
+    tag.as_bytes().starts_with(IN_USE_PREFIX.as_bytes())
+}
+
+/// Whether a tag is that of a [running rollback](UNDO_PREFIX) on its own snapshot.
+pub fn is_tag_of_undo(tag: &Name) -> bool {
+    tag.as_bytes().starts_with(UNDO_PREFIX.as_bytes())
+}
+
 impl SnapshotInfo {
     /// The holds that have a deadline, each with that time in seconds since 1970. The tag of such a hold ends in
     /// `@SECONDS`, which count from the snapshot. Only root's snapshots have deadlines, because they raise alerts.
@@ -114,6 +135,8 @@ pub struct VolumeInfo {
     pub snapshots: u32,
     /// For how long a scheduled snapshot has been due, in seconds.
     pub overdue_s: u64,
+    /// Only its root has [`SNAPSHOTS_NAME`]. Below the root, that is an ordinary name.
+    pub is_name_free: Since<6, bool>,
 }
 
 /// The part of the cluster's status that describes snapshots and layers.
@@ -135,4 +158,6 @@ pub struct SnapshotStatus {
     pub late_holds: Vec<LateHold>,
     /// The space that is still to return. It is unknown until the upgrade is finalized.
     pub returning: Since<5, Option<Returning>>,
+    /// The number of merges that cannot go on, and the cause of the oldest.
+    pub stalled_merges: Since<6, Option<(u64, String)>>,
 }

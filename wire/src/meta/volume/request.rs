@@ -78,6 +78,8 @@ pub enum VolumeRequest {
     Diff(DiffRequest),
     /// Lists the layers that the snapshots of a volume keep. -> `Families`
     Families(Added<5, FamiliesRequest>),
+    /// Sets [`VolumeInfo::is_name_free`] of the volume with this root. -> `Done`
+    FreeName(Added<6, (Ino, bool)>),
 }
 
 impl VolumeRequest {
@@ -107,6 +109,7 @@ impl VolumeRequest {
             }
             Self::Diff(diff) => Some(diff.volume),
             Self::Families(request) => Some(request.0.volume),
+            Self::FreeName(Added((volume, _))) => Some(*volume),
             Self::List { .. } => None,
         }
     }
@@ -191,7 +194,11 @@ pub enum VolumeRejection {
     #[error("a snapshot has at most {MAX_HOLDS} holds")]
     TooManyHolds,
     /// The snapshot has a hold with this tag.
-    #[error("the snapshot has the hold `{0}`; release it first")]
+    #[error("the snapshot has the hold `{0}`; {advice}", advice = if super::is_tag_of_command(.0) {
+        "a command reads it, and the hold of a killed one ends within 20 minutes"
+    } else {
+        "release it first"
+    })]
     Held(Name),
     /// Too much of the volume's deleted snapshots has yet to be freed.
     #[error(

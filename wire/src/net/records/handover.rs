@@ -2,11 +2,12 @@
 
 use std::io::{self, IoSlice, Read};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 
 use aws_lc_rs::hkdf::Prk;
+use parking_lot::Mutex;
 use rustls::{ClientConfig, Connection, KeyLog, ServerConfig};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
@@ -38,7 +39,7 @@ impl KeyLog for Secrets {
     fn log(&self, label: &str, _client_random: &[u8], secret: &[u8]) {
         let labels = ["CLIENT_TRAFFIC_SECRET_0", "SERVER_TRAFFIC_SECRET_0"];
         if let Some(side) = labels.iter().position(|known| *known == label) {
-            self.0.lock().unwrap_or_else(PoisonError::into_inner)[side] = Some(secret_of(secret));
+            self.0.lock()[side] = Some(secret_of(secret));
         }
     }
 }
@@ -62,7 +63,7 @@ pub(crate) fn take_over<S, R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
         Err(error) => return Err(error),
         Ok(_) => return Err(io::ErrorKind::UnexpectedEof.into()),
     }
-    let both = std::mem::take(&mut *secrets.0.lock().unwrap_or_else(PoisonError::into_inner));
+    let both = std::mem::take(&mut *secrets.0.lock());
     let (ours, theirs) = match (&session, both) {
         (Connection::Client(_), [Some(ours), Some(theirs)]) => (ours, theirs),
         (Connection::Server(_), [Some(theirs), Some(ours)]) => (ours, theirs),

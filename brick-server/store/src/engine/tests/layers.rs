@@ -6,7 +6,6 @@ use wire::brick::{Mask, Merge, Overlay};
 use wire::version::Added;
 
 use super::*;
-use crate::mutex::lock;
 use crate::{Cover, Lookup};
 
 /// Three groups, of which the last one is partial.
@@ -174,7 +173,7 @@ fn merged_blocks_belong_to_the_lower_layer() {
     store.commit().unwrap();
     assert_eq!(content(&store, lower).unwrap().unwrap().1, [[2; BLOCK], [0; BLOCK], [1; BLOCK]].concat());
     assert_eq!((store.mask(lower).unwrap(), store.counters().payload_bytes), (Mask::default(), written));
-    assert_eq!(lock(&store.pending_owners)[&position].key, lower);
+    assert_eq!(store.pending_owners.lock()[&position].key, lower);
     assert_eq!(store.taken_blocks(), 2);
 }
 

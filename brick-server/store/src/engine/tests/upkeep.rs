@@ -1,7 +1,6 @@
 //! The saved free list, and defragmentation.
 
 use super::*;
-use crate::mutex::lock;
 use crate::{FreeListFile, Medium};
 
 fn open_with(machine: &Machine, dir: &tempfile::TempDir) -> TestStore {
@@ -12,7 +11,7 @@ fn open_with(machine: &Machine, dir: &tempfile::TempDir) -> TestStore {
 /// Asserts that a store has the state that a scan of the index finds.
 fn assert_as_scanned(store: TestStore, machine: &Machine) {
     let state = |store: &TestStore| {
-        (lock(&store.blocks).contents(), store.chunks.load(std::sync::atomic::Ordering::Relaxed))
+        (store.blocks.lock().contents(), store.chunks.load(std::sync::atomic::Ordering::Relaxed))
     };
     let loaded = state(&store);
     drop(store);

@@ -1,10 +1,9 @@
 //! The changes that a restore makes to the live tree, recorded so that they can be undone.
 //!
 //! 1. Only the restore's own clones are ever deleted. All other entries are renamed (`a_restore_loses_nothing`).
-//! 2. A user who renames directories meanwhile cannot redirect a change, because each open checks the inode number.
 
 use std::collections::HashSet;
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -13,62 +12,13 @@ use anyhow::{Context, Result, ensure};
 use files::Stop;
 use rustix::fs::{self, AtFlags, Mode, RenameFlags};
 use rustix::process::geteuid;
+use trees::Node;
 
 use super::Source;
+use super::directory::{Directory, Entry};
 use crate::term::{errors, show};
-use crate::user::clone::{self, Node, tree};
+use crate::user::clone::{self, Failures};
 use crate::user::volume::shown;
-
-/// A live directory. It holds no descriptor, because a tree can have more directories than a process can open.
-#[derive(Clone)]
-pub(super) struct Directory {
-    pub(super) path: PathBuf,
-    id: (u64, u64),
-}
-
-impl Directory {
-    pub(super) fn new(path: PathBuf, node: &Node) -> Result<Directory> {
-        ensure!(node.meta.is_dir(), "{} is not a directory; give --to DST", shown(&path));
-        Ok(Directory { path, id: node.id() })
-    }
-
-    pub(super) fn open(&self) -> Result<Node> {
-        let node =
-            Node::directory(&self.path).with_context(|| format!("cannot open {}", shown(&self.path)))?;
-        ensure!(node.id() == self.id, "another process has replaced {}", shown(&self.path));
-        Ok(node)
-    }
-
-    pub(super) fn names(&self) -> Result<Vec<OsString>> {
-        self.open()?.names().with_context(|| format!("cannot list {}", shown(&self.path)))
-    }
-
-    pub(super) fn entry(&self, name: impl AsRef<OsStr>) -> Entry {
-        Entry { parent: self.clone(), name: name.as_ref().to_owned() }
-    }
-}
-
-/// A name in a live directory.
-#[derive(Clone)]
-pub(super) struct Entry {
-    pub(super) parent: Directory,
-    pub(super) name: OsString,
-}
-
-impl Entry {
-    pub(super) fn path(&self) -> PathBuf {
-        self.parent.path.join(&self.name)
-    }
-
-    pub(super) fn open(&self) -> Result<Node> {
-        Node::open(self.parent.open()?, &self.name)
-            .with_context(|| format!("cannot open {}", shown(&self.path())))
-    }
-
-    pub(super) fn directory(&self) -> Result<Directory> {
-        Directory::new(self.path(), &self.open()?)
-    }
-}
 
 enum Step {
     Created(Entry),
@@ -105,11 +55,11 @@ impl Changes {
             "{} is append-only; give --to DST",
             shown(&entry.parent.path)
         );
-        let node = tree::create_directory(&parent, &entry.name)
+        let node = trees::workspace::create(&parent, &entry.name)
             .with_context(|| format!("cannot create an entry in {}", shown(&entry.parent.path)))?;
         self.created.insert(node.id());
         self.steps.push(step(entry.clone()));
-        Directory::new(entry.path(), &node)
+        entry.as_directory(&node)
     }
 
     /// Clones `source` into a new private directory in `parent`. The paths in `omitted` are relative to `source`.
@@ -129,9 +79,11 @@ impl Changes {
             shown(&parent.path)
         );
         let is_wanted = |below: &Path| !self.stop.is_set() && !omitted.contains(below);
-        let cloned = tree::clone(&node, &source.path, &private, &copy.name, &is_wanted);
+        let mut failures = Failures { source: &source.path, is_wanted: &is_wanted, count: 0 };
+        let cloned = trees::clone::tree(&node, &private, &copy.name, &mut failures);
+        let failures = failures.count;
         self.note_created(&private)?;
-        let failures = cloned?;
+        cloned?;
         ensure!(failures == 0, "{} could not be cloned", show::counted(failures, "entry", "entries"));
         self.check_signal().map(|()| copy)
     }
@@ -201,7 +153,7 @@ fn rename(from: &Entry, to: &Entry, flags: RenameFlags) -> Result<()> {
     let old = from.parent.open()?;
     let new = to.parent.open()?;
     let moved = from.open()?;
-    let rename = || -> Result<()> { Ok(fs::renameat_with(&old, &from.name, &new, &to.name, flags)?) };
+    let rename = || -> Result<()> { Ok(old.rename_with(&from.name, &new, &to.name, flags)?) };
     while_writable(&old, || while_writable(&new, || while_writable(&moved, rename)))
         .with_context(|| format!("cannot move {} to {}", shown(&from.path()), shown(&to.path())))
 }

@@ -15,12 +15,14 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, ensure};
 use rustix::fs::{self, Access, RenameFlags};
 use serde_json::Value;
+use trees::{Attributes, Node, check_depth};
 use wire::meta::TRASH_NAME;
 
-use super::changes::{Changes, Directory, Entry};
+use super::changes::Changes;
+use super::directory::{Directory, Entry};
 use super::{Source, free_name};
 use crate::term::errors;
-use crate::user::clone::{Node, attributes};
+use crate::user::snapshot::figures;
 use crate::user::snapshot::paths::unless_missing;
 use crate::user::volume::shown;
 
@@ -73,7 +75,8 @@ impl Contents {
                 if name.as_bytes() == TRASH_NAME && node.meta.uid() == 0 {
                     trashes.insert(below);
                 } else if unless_missing(Node::open(&old, &name))?.is_some_and(|old| old.meta.is_dir()) {
-                    kept.push(keep(Directory::new(entry.path(), &node)?, below, Some(index))?);
+                    check_depth(&below)?;
+                    kept.push(keep(entry.as_directory(&node)?, below, Some(index))?);
                 }
             }
             index += 1;
@@ -104,7 +107,7 @@ impl Contents {
         for (kept, old) in self.kept.iter().zip(&olds).rev() {
             let before = kept.live.open()?;
             self.move_entries(changes, kept, &kept.live, old)?;
-            attributes::copy_if_same_owner(&before, &old.open()?).with_context(|| shown(&old.path))?;
+            Attributes::copy_if_same_owner(&before, &old.open()?).with_context(|| shown(&old.path))?;
         }
         for (kept, copy) in self.kept.iter().zip(&self.copies) {
             self.move_entries(changes, kept, copy, &kept.live)?;
@@ -135,12 +138,12 @@ impl Contents {
             }
             let finished = source.open(&kept.below).and_then(|old| {
                 let live = kept.live.open()?;
-                if !attributes::have_same_permissions(&old, &live)? {
+                if !old.has_same_permissions(&live)? {
                     eprintln!(
                         "brickyard: {path} keeps its owner, mode and ACL, which differ from the snapshot's"
                     );
                 }
-                attributes::copy_all_but_permissions(&old, &live)
+                Attributes::copy_all_but_permissions(&old, &live)
             });
             if let Err(error) = finished {
                 errors::report(&error.context(format!("only the entries of {path} are restored")));
@@ -161,7 +164,7 @@ fn check_access(old: &Node, live: &Directory) -> Result<()> {
 }
 
 fn keep(live: Directory, below: PathBuf, parent: Option<usize>) -> Result<Kept> {
-    let limits = read_figures(&live.open()?, "quota").with_context(|| shown(&live.path))?;
+    let limits = figures(&live.open()?, "quota").with_context(|| shown(&live.path))?;
     Ok(Kept { live, below, parent, limits })
 }
 
@@ -181,9 +184,9 @@ fn counterparts(
 
 /// A rename would find the quota full too. But a directory that is over its quota could not get its old entries back.
 fn check_quota(kept: &Kept, copy: &Directory, trashes: impl Iterator<Item = PathBuf>) -> Result<()> {
-    let mut usages = vec![read_figures(&copy.open()?, "usage")?];
+    let mut usages = vec![figures(&copy.open()?, "usage")?];
     for trash in trashes {
-        usages.push(read_figures(&Node::directory(&trash)?, "usage")?);
+        usages.push(figures(&Node::directory(&trash)?, "usage")?);
     }
     let sum = |key: &str| usages.iter().filter_map(|usage| usage[key].as_u64()).sum::<u64>();
     // The usage of a trash lacks its own directory.
@@ -195,11 +198,4 @@ fn check_quota(kept: &Kept, copy: &Directory, trashes: impl Iterator<Item = Path
         shown(&kept.live.path)
     );
     Ok(())
-}
-
-fn read_figures(directory: &Node, name: &str) -> Result<Value> {
-    let mut value = [0_u8; 256];
-    let length = fs::getxattr(directory.handle(), format!("user.brickyard.{name}"), &mut value[..])
-        .with_context(|| format!("cannot read the {name}"))?;
-    Ok(serde_json::from_slice(&value[..length])?)
 }

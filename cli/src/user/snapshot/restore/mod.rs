@@ -9,7 +9,9 @@
 
 mod changes;
 mod contents;
+mod directory;
 
+use std::cell::RefCell;
 use std::collections::HashSet;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
@@ -17,17 +19,24 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
+use fs_client::volume::Volume;
 use rustix::fs::{Mode, RenameFlags};
+use trees::{Attributes, Cursor, Node};
+use wire::id::SnapshotId;
 use wire::meta::volume::SNAPSHOTS_NAME;
 use wire::meta::{MAX_NAME_BYTES, Name};
 
-use self::changes::{Changes, Directory, Entry};
+use self::changes::Changes;
 use self::contents::Contents;
+use self::directory::{Directory, Entry};
+use super::in_use::hold_during;
 use super::paths::{self, Found, open_below, unless_missing};
 use super::{find, now, parse_name, require_access};
 use crate::process::signals;
-use crate::user::clone::{self, Node, attributes};
+use crate::user::clone;
 use crate::user::volume::shown;
+
+const UNCHANGED: &str = "nothing has changed";
 
 /// Options of `brickyard snapshot restore`.
 #[derive(Debug, Clone, Args)]
@@ -52,7 +61,10 @@ pub struct Options {
 
 /// A path in the snapshot that was chosen for it.
 struct Source {
+    volume: Volume,
+    id: SnapshotId,
     snapshot: Name,
+    cursor: RefCell<Cursor>,
     /// As in [`Found`].
     top: PathBuf,
     below: PathBuf,
@@ -69,7 +81,7 @@ impl Source {
             Some(name) => vec![find(&volume, name)?],
             None => volume.snapshots().context("cannot list the snapshots")?,
         };
-        for snapshot in snapshots.iter().rev().map(|snapshot| snapshot.name.clone()) {
+        for (id, snapshot) in snapshots.iter().rev().map(|snapshot| (snapshot.id, snapshot.name.clone())) {
             require_access(&volume, &snapshot)?;
             // Only this view has the set-ID bits and the capabilities.
             let is_raw = rustix::process::geteuid().is_root();
@@ -77,7 +89,17 @@ impl Source {
             let found = Found::in_snapshot(&volume, &below, &snapshot, is_raw);
             if let Some(found) = found.with_context(|| format!("cannot open {}", shown(&path)))? {
                 let live = volume.path().iter().chain(&below).collect();
-                return Ok(Source { snapshot, top: found.top, below: found.below, path, live });
+                let cursor = RefCell::new(Cursor::new(&found.open()?)?);
+                return Ok(Source {
+                    volume,
+                    id,
+                    snapshot,
+                    cursor,
+                    top: found.top,
+                    below: found.below,
+                    path,
+                    live,
+                });
             }
         }
         ensure!(
@@ -99,7 +121,7 @@ impl Source {
 
     /// Opens a path within the source.
     fn open(&self, within: &Path) -> Result<Node> {
-        let node = open_below(&self.top, &self.below.join(within));
+        let node = self.cursor.borrow_mut().open(within);
         node.with_context(|| format!("cannot open {}", shown(&self.path.join(within))))
     }
 }
@@ -134,13 +156,24 @@ struct NewParent {
 }
 
 pub(super) fn run(options: &Options) -> Result<()> {
-    const UNCHANGED: &str = "nothing has changed";
     let from = snapshot_as_second_word(options).context(UNCHANGED)?;
     let requests = requests(options, from.as_ref()).context(UNCHANGED)?;
     // Every new entry is private until it gets the source's mode.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
-    let mut changes = Changes::new(signals::stop_on_signal_or_hangup()?);
-    let restores = match apply(&mut changes, &requests, options.replace) {
+    let changes = Changes::new(signals::stop_on_signal_or_hangup()?);
+    let mut used = Vec::from_iter(requests.iter().map(|request| (&request.source.volume, request.source.id)));
+    used.sort_by_key(|(volume, id)| (volume.path(), *id));
+    used.dedup_by_key(|(volume, id)| (volume.path(), *id));
+    hold_during("restore", &used, || restore(changes, &requests, options, from.is_some()))
+}
+
+fn restore(
+    mut changes: Changes,
+    requests: &[Request],
+    options: &Options,
+    has_second_word: bool,
+) -> Result<()> {
+    let restores = match apply(&mut changes, requests, options.replace) {
         Ok(restores) => restores,
         Err(error) => {
             let state =
@@ -153,7 +186,7 @@ pub(super) fn run(options: &Options) -> Result<()> {
         if let Staged::Contents(contents) = staged {
             contents.finish(source);
         }
-        if from.is_none() && options.from.is_none() {
+        if !has_second_word && options.from.is_none() {
             println!("restored {} from the snapshot {:?}", shown(&target.path()), source.snapshot);
         }
         if let Some(replaced) = replaced {
@@ -237,7 +270,7 @@ fn apply<'a>(changes: &mut Changes, requests: &'a [Request], may_replace: bool) 
         restore.replaced = put_in_place(changes, restore).with_context(|| failed(restore.source))?;
     }
     for NewParent { directory, original } in parents.iter().rev() {
-        attributes::copy(original, &directory.open()?).with_context(|| shown(&directory.path))?;
+        Attributes::copy(original, &directory.open()?).with_context(|| shown(&directory.path))?;
     }
     Ok(restores)
 }

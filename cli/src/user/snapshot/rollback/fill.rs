@@ -1,37 +1,44 @@
-//! Puts the entries of the goal into the live tree, from the top down. It replaces no entry.
+//! Puts the entries of the goal into the live tree, from the top down.
+//!
+//! 1. A new entry is made under a temporary name. A file leaves only when the clone that replaces it is complete
+//!    (`an_interrupted_rollback_leaves_old_and_new_files`).
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::fs::Metadata;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, chown};
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
-use backup::Node;
-use rustix::fs::{self, AtFlags, CWD};
+use rustix::fs::RenameFlags;
+use trees::{Attributes, Cursor, Node, Place, clone};
 
 use super::Progress;
-use super::place::{Place, make_writable, open_below, require_same};
+use super::place::require_same;
 use super::plan::{Contents, Step};
-use super::remove::{Parked, rename};
+use super::remove::Removal;
 use super::workspace::Workspace;
-use crate::user::clone::{attributes, tree};
 
 /// Does the steps of the top. The caller sets its attributes.
-pub(super) fn run(
+pub(super) fn run<'a>(
     top: &Contents,
     goal: &Place,
-    parked: &Parked,
-    workspace: &Workspace<'_>,
-    progress: &Progress,
-) {
-    Filling { parked, workspace, progress, first_links: HashMap::new() }.steps(top, goal, workspace.top);
-}
-
-struct Filling<'a> {
-    parked: &'a Parked,
+    removal: &mut Removal<'a>,
     workspace: &'a Workspace<'a>,
     progress: &'a Progress,
+) -> Result<()> {
+    let live = Cursor::new(workspace.top)?;
+    let mut filling = Filling { removal, workspace, progress, live, first_links: HashMap::new() };
+    filling.steps(top, goal, &Place::top(workspace.top.reopen()?));
+    Ok(())
+}
+
+struct Filling<'a, 'b> {
+    removal: &'b mut Removal<'a>,
+    workspace: &'a Workspace<'a>,
+    progress: &'a Progress,
+    /// Finds the first links.
+    live: Cursor,
     /// The clone of each file with several links, by the file's number in the goal.
     first_links: HashMap<u64, FirstLink>,
 }
@@ -41,8 +48,8 @@ struct FirstLink {
     meta: Metadata,
 }
 
-impl Filling<'_> {
-    fn steps(&mut self, contents: &Contents, goal: &Place, live: &Node) {
+impl Filling<'_, '_> {
+    fn steps(&mut self, contents: &Contents, goal: &Place, live: &Place) {
         let progress = self.progress;
         for (name, step) in &contents.steps {
             progress.attempt(&goal.path.join(name), || {
@@ -51,68 +58,78 @@ impl Filling<'_> {
         }
     }
 
-    fn step(&mut self, step: &Step, goal: &Place, parent: &Node, name: &OsStr) -> Result<()> {
-        let (live, contents) = match step {
-            Step::Clone => return self.clone_or_link(goal, parent, name),
-            Step::Create(contents) => (tree::create_directory(parent, name)?, contents),
-            Step::Unpark(path, contents) => {
-                let aside = self.parked.get(path).context("its directory could not be moved")?;
-                let workspace = self.workspace.directory()?;
-                let live = Node::open(workspace, aside)?;
-                rename(workspace, aside, parent, name)?;
-                (live, contents)
-            }
+    fn step(&mut self, step: &Step, goal: &Place, parent: &Place, name: &OsStr) -> Result<()> {
+        let (node, contents) = match step {
+            Step::Clone | Step::Replace(_) => return self.clone_or_link(step, goal, parent, name),
+            Step::Create(contents) => (self.create(&goal.node, parent, name)?, contents),
+            Step::Unpark(path, contents) => (self.removal.unpark(path, &parent.node, name)?, contents),
             Step::Enter(start, contents) => {
-                let live = Node::open(parent, name)?;
+                let live = Node::open(&parent.node, name)?;
                 require_same(&live.meta, start)?;
                 (live, contents)
             }
         };
+        let live = Place { node, path: goal.path.clone() };
         // A new directory is private until it is complete.
         if contents.is_changed && !matches!(step, Step::Create(_)) {
-            prepare(&goal.node, &live)?;
+            prepare(&goal.node, &live.node)?;
         }
         self.steps(contents, goal, &live);
-        if contents.is_changed { set_attributes(&goal.node, &live) } else { Ok(()) }
+        if contents.is_changed { set_attributes(&goal.node, &live.node) } else { Ok(()) }
     }
 
-    fn clone_or_link(&mut self, goal: &Place, parent: &Node, name: &OsStr) -> Result<()> {
+    /// Creates a private directory. It gets its owner under the temporary name, for which that user's quota admits it.
+    fn create(&self, goal: &Node, parent: &Place, name: &OsStr) -> Result<Node> {
+        let temporary = self.workspace.temporary_name();
+        let directory = trees::workspace::create(&parent.node, &temporary)?;
+        let placed = chown(directory.handle(), Some(goal.meta.uid()), None)
+            .and_then(|()| parent.node.rename_with(&temporary, &parent.node, name, RenameFlags::NOREPLACE));
+        if let Err(error) = placed {
+            clone::discard(&directory, &parent.node, &temporary)?;
+            return Err(error.into());
+        }
+        Ok(directory)
+    }
+
+    fn clone_or_link(&mut self, step: &Step, goal: &Place, parent: &Place, name: &OsStr) -> Result<()> {
         let wanted = &goal.node.meta;
+        let temporary = self.workspace.temporary_name();
+        let mut put_in_place = || match step {
+            Step::Replace(path) => self.removal.replace(parent, &temporary, name, path),
+            _ => Ok(parent.node.rename_with(&temporary, &parent.node, name, RenameFlags::NOREPLACE)?),
+        };
         if let Some(first) = self.first_links.get(&wanted.ino()) {
-            let file = open_below(self.workspace.top, &first.path)?;
+            let file = self.live.open(&first.path)?;
             require_same(&file.meta, &first.meta)?;
-            // The flag applies to the handle only. The kernel does not go on to the target of a symbolic link.
-            return Ok(fs::linkat(CWD, file.handle(), parent, name, AtFlags::SYMLINK_FOLLOW)?);
+            file.link_into(&parent.node, &temporary)?;
+            let placed = put_in_place();
+            if placed.is_err() {
+                clone::discard(&file, &parent.node, &temporary)?;
+            }
+            return placed;
         }
-        tree::clone_leaf(&goal.node, parent, name)?;
-        let meta = Node::open(parent, name)?.meta;
-        require_rights(&meta, wanted)?;
-        if wanted.nlink() > 1 {
-            self.first_links.insert(wanted.ino(), FirstLink { path: goal.path.clone(), meta });
-        }
-        Ok(())
+        clone::stage(&goal.node, &parent.node, &temporary, |clone| {
+            let meta = clone.fd.metadata()?;
+            require_rights(&meta, wanted)?;
+            put_in_place()?;
+            if wanted.nlink() > 1 {
+                self.first_links.insert(wanted.ino(), FirstLink { path: goal.path.clone(), meta });
+            }
+            Ok(())
+        })
     }
 }
 
 /// Gives a directory the goal's permissions before it gets entries, which these may have to hide.
 pub(super) fn prepare(goal: &Node, live: &Node) -> Result<()> {
     set_attributes(goal, live)?;
-    make_writable(live)
+    Ok(live.make_writable()?)
 }
 
 /// Gives a directory the goal's attributes. Its quota, its trash rule and its class stay.
 pub(super) fn set_attributes(goal: &Node, live: &Node) -> Result<()> {
-    make_writable(live)?;
-    let wanted = attributes::xattr_names(goal)?;
-    // A security module does not let its label be removed.
-    for name in attributes::xattr_names(live)?.iter().filter(|name| *name != b"security.selinux") {
-        if !wanted.contains(name) {
-            fs::removexattr(live.handle(), name.as_slice())
-                .with_context(|| format!("cannot remove the attribute {}", name.escape_ascii()))?;
-        }
-    }
-    attributes::copy(goal, live)?;
-    require_rights(&live.handle().metadata()?, &goal.meta)
+    Attributes::copy(goal, &live.reopen()?)?;
+    require_rights(&live.fd.metadata()?, &goal.meta)
 }
 
 /// A clone goes without an owner or a group that its user may not set.

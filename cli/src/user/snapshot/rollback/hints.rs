@@ -10,12 +10,14 @@ use std::time::SystemTime;
 
 use anyhow::{Context, Result};
 use fs_client::volume::Volume;
+use trees::compare::short_number;
+use trees::{MAX_DEPTH, Place};
 use wire::id::{Ino, SnapshotId};
 use wire::meta::FileKind;
 use wire::meta::volume::Difference;
 
-use super::place::{MAX_DEPTH, Place, Side, is_reserved, printed};
-use crate::user::snapshot::diff::{can_ask_cluster, short_number};
+use super::place::{Side, is_reserved, printed};
+use crate::user::snapshot::diff::can_ask_cluster;
 use crate::user::volume::{entry_path, relative};
 
 pub(super) struct Hints<'a> {

@@ -1,60 +1,30 @@
 //! Opens the tree in the live volume and in snapshots. No symbolic link is followed.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::fs::Metadata;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
-use backup::Node;
 use fs_client::volume::Volume;
-use rustix::fs::{self, CWD, Mode};
+use rustix::fs::CWD;
 use rustix::process::geteuid;
+use trees::compare::short_number;
+use trees::{Node, Place};
 use wire::meta::volume::SnapshotInfo;
 
-use crate::user::snapshot::diff::short_number;
 use crate::user::snapshot::paths::unless_missing;
 use crate::user::volume::shown;
 
 pub(super) const MIRROR_WORKSPACE: &str = ".brickyard-mirror";
 /// Root's directories with these names are not rolled back.
 const OMITTED: [&str; 2] = [".trash", MIRROR_WORKSPACE];
-/// The walks are recursive, and hold two descriptors for each level.
-pub(super) const MAX_DEPTH: usize = 256;
 pub(super) const CHANGED: &str = "it has changed since the rollback began, and is kept";
 
-/// An inode in a snapshot.
-pub(super) struct Place {
-    pub node: Node,
-    /// The path from the top of the tree.
-    pub path: PathBuf,
-}
-
-impl Place {
-    pub fn names(&self) -> Result<Vec<OsString>> {
-        self.node.names().with_context(|| format!("cannot list {}", printed(&self.path)))
-    }
-
-    pub fn child(&self, name: &OsStr) -> Result<Option<Place>> {
-        let path = self.path.join(name);
-        ensure!(path.iter().count() <= MAX_DEPTH, "{} lies more than {MAX_DEPTH} levels deep", shown(&path));
-        match Node::open(&self.node, name) {
-            Ok(node) => Ok(Some(Place { node, path })),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error).with_context(|| format!("cannot open {}", shown(&path))),
-        }
-    }
-
-    /// Opens a path below this directory.
-    pub fn get(&self, path: &Path) -> Result<Place> {
-        let node = open_below(&self.node, path).with_context(|| format!("cannot open {}", printed(path)))?;
-        Ok(Place { node, path: self.path.join(path) })
-    }
-
-    pub fn is_omitted(&self) -> bool {
-        self.node.meta.is_dir() && self.node.meta.uid() == 0 && self.path.file_name().is_some_and(is_reserved)
-    }
+/// Whether an entry is not rolled back.
+pub(super) fn is_omitted(Place { node, path }: &Place) -> bool {
+    node.meta.is_dir() && node.meta.uid() == 0 && path.file_name().is_some_and(is_reserved)
 }
 
 /// The tree in one snapshot.
@@ -69,13 +39,12 @@ impl Side {
         let root = Node::directory(volume.path())?;
         let name = &snapshot.name;
         // Only the raw view has the set-ID bits, the capabilities and the volume's inode numbers.
-        let step = volume.path_from_directory(name, geteuid().is_root());
-        let step = step.context("this mount is too old for a rollback; upgrade it")?;
+        let step = Volume::path_from_directory(name, geteuid().is_root());
         let node = unless_missing(open_below(&root, &below.join(step)))
             .with_context(|| format!("cannot open the snapshot {name:?}"))?
             .filter(|top| top.meta.is_dir() && top.meta.dev() == root.meta.dev())
             .with_context(|| format!("the snapshot {name:?} has no directory {}", printed(below)))?;
-        Ok(Side { snapshot, top: Place { node, path: PathBuf::new() } })
+        Ok(Side { snapshot, top: Place::top(node) })
     }
 }
 
@@ -121,16 +90,5 @@ pub(super) fn require_own(place: &Place) -> Result<()> {
         "{} belongs to another user; ask root for the rollback",
         printed(&place.path)
     );
-    Ok(())
-}
-
-/// Lets the owner change or move a live directory. Root needs no such permission.
-pub(super) fn make_writable(directory: &Node) -> Result<()> {
-    if directory.meta.is_dir() && !geteuid().is_root() {
-        let mode = Mode::from_raw_mode(directory.handle().metadata()?.mode());
-        if !mode.contains(Mode::RWXU) {
-            fs::chmod(directory.handle(), mode | Mode::RWXU)?;
-        }
-    }
     Ok(())
 }

@@ -10,11 +10,12 @@ use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
+use trees::compare::is_unchanged;
+use trees::{Cursor, Place};
 use wire::id::Ino;
 
 use super::hints::Hints;
-use super::place::{Place, printed, require_own};
-use crate::user::snapshot::diff::is_unchanged;
+use super::place::{is_omitted, printed, require_own};
 
 pub(super) struct Plan {
     /// The entries that leave their places, by their paths in the start.
@@ -38,8 +39,10 @@ pub(super) struct Contents {
 }
 
 pub(super) enum Step {
-    /// Clones anything but a directory.
+    /// Clones anything but a directory to a free name.
     Clone,
+    /// Puts such a clone in the place of the entry that has this path in the start, and is no directory either.
+    Replace(PathBuf),
     /// Creates a directory.
     Create(Contents),
     /// Brings back the parked directory that has this path in the start.
@@ -49,7 +52,7 @@ pub(super) enum Step {
 }
 
 struct Planner<'a> {
-    start: &'a Place,
+    start: Cursor,
     hints: Hints<'a>,
     /// The values of [`Hints::moved`].
     claimed: HashSet<PathBuf>,
@@ -59,10 +62,15 @@ struct Planner<'a> {
 }
 
 impl Plan {
-    pub fn make<'a>(goal: &Place, start: &'a Place, hints: Hints<'a>) -> Result<Plan> {
+    pub fn make(goal: &Place, start: &Place, hints: Hints<'_>) -> Result<Plan> {
         let claimed = hints.moved.values().cloned().collect();
-        let mut planner =
-            Planner { start, hints, claimed, departures: BTreeMap::new(), cloned: HashSet::new() };
+        let mut planner = Planner {
+            start: Cursor::new(&start.node)?,
+            hints,
+            claimed,
+            departures: BTreeMap::new(),
+            cloned: HashSet::new(),
+        };
         let mut top = planner.directory(goal, Some(start))?;
         // An unchanged file is cloned if one of its links has left the tree with a directory. Its other links must follow.
         if !planner.cloned.is_empty() {
@@ -94,13 +102,13 @@ impl Planner<'_> {
         for name in names {
             let wanted = goal.child(&name)?;
             let found = start.map(|start| start.child(&name)).transpose()?.flatten();
-            if wanted.iter().chain(&found).any(Place::is_omitted) {
+            if wanted.iter().chain(&found).any(is_omitted) {
                 continue;
             }
             let step = match &wanted {
                 Some(wanted) if wanted.node.meta.is_dir() => Some(self.subdirectory(wanted, found.as_ref())?),
                 Some(wanted) if self.can_keep(wanted, found.as_ref()) => continue,
-                Some(wanted) => Some(self.clone_of(wanted)?),
+                Some(wanted) => Some(self.clone_of(wanted, found.as_ref())?),
                 None => None,
             };
             match &step {
@@ -108,6 +116,7 @@ impl Planner<'_> {
                     continue;
                 }
                 Some(Step::Enter(..)) => {}
+                Some(Step::Replace(_)) => is_changed = true,
                 _ => {
                     is_changed = true;
                     if let Some(found) = found {
@@ -136,7 +145,7 @@ impl Planner<'_> {
             }
             (None, Some(path)) => {
                 self.departures.insert(path.clone(), Departure::Park);
-                let parked = self.start.get(&path)?;
+                let parked = self.start.place(&path)?;
                 require_own(&parked)?;
                 let contents = self.directory(wanted, Some(&parked))?;
                 // Its owner may have had to make it writable for the move.
@@ -151,9 +160,9 @@ impl Planner<'_> {
             && !self.cloned.contains(&wanted.node.meta.ino())
     }
 
-    fn clone_of(&mut self, wanted: &Place) -> Result<Step> {
+    fn clone_of(&mut self, wanted: &Place, found: Option<&Place>) -> Result<Step> {
         require_own(wanted)?;
-        // The file that the clone replaces must not be deleted in vain.
+        // A file that was renamed since is deleted before its clone is made.
         if wanted.node.meta.is_file() && !rustix::process::geteuid().is_root() {
             let opened = wanted.node.open_for_reading();
             opened.with_context(|| format!("cannot read {}", printed(&wanted.path)))?;
@@ -161,6 +170,8 @@ impl Planner<'_> {
         if wanted.node.meta.nlink() > 1 {
             self.cloned.insert(wanted.node.meta.ino());
         }
-        Ok(Step::Clone)
+        Ok(found
+            .filter(|found| !found.node.meta.is_dir())
+            .map_or(Step::Clone, |found| Step::Replace(found.path.clone())))
     }
 }

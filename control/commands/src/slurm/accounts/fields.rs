@@ -6,7 +6,8 @@ use std::io::Write;
 use super::words::abbreviates;
 use crate::Failure;
 use crate::slurm::listing::Arguments;
-use crate::slurm::listing::table::{Cell, fit, width};
+use crate::slurm::listing::printer::{Column, Printer};
+use crate::slurm::listing::table::{Cell, width};
 
 /// The values of a row by the titles of their fields. The other fields are empty.
 pub(super) type Row = BTreeMap<&'static str, String>;
@@ -80,12 +81,6 @@ const FIELDS: &[Field] = &[
     field("MinTRES", 13, "MinTRESPerJob"),
 ];
 
-struct Column {
-    title: &'static str,
-    width: usize,
-    is_right: bool,
-}
-
 fn find(name: &str) -> Option<&'static Field> {
     FIELDS.iter().find(|field| abbreviates(name, field.title) || abbreviates(name, field.aliases))
 }
@@ -111,32 +106,14 @@ pub(super) fn print(
     out: &mut dyn Write,
 ) -> Result<(), Failure> {
     let columns = format.iter().copied().map(column).collect::<Result<Vec<_>, _>>()?;
-    let parsable = asked.last_of(&["parsable", "parsable2"]).map(|(option, _)| option);
-    let mut write = |text_of: &dyn Fn(&Column) -> String| {
-        let mut line = String::new();
-        for column in &columns {
-            let text = Cell::typed(text_of(column)).guarded(|char| char == '|');
-            fit(&mut line, &text, if parsable.is_some() { 0 } else { column.width }, column.is_right);
-            line.push(if parsable.is_some() { '|' } else { ' ' });
-        }
-        if parsable == Some("parsable2") {
-            line.pop();
-        }
-        writeln!(out, "{line}")
-    };
+    let titles: Vec<&str> = columns.iter().map(|column| column.title).collect();
+    let printer = Printer::new(asked, columns);
     if !asked.has("noheader") {
-        write(&|column| column.title.to_owned())?;
-        if parsable.is_none() {
-            write(&|column| "-".repeat(column.width))?;
-        }
+        printer.header(out)?;
     }
     for row in rows {
-        write(&|column| match row.get(column.title) {
-            Some(text) if parsable.is_none() && text.chars().count() > column.width => {
-                text.chars().take(column.width - 1).chain(['+']).collect()
-            }
-            text => text.cloned().unwrap_or_default(),
-        })?;
+        printer
+            .row(out, titles.iter().map(|title| Cell::typed(row.get(title).cloned().unwrap_or_default())))?;
     }
     Ok(())
 }

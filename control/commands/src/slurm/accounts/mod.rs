@@ -22,8 +22,9 @@ use plan::config::users;
 use queue::editor::document::Files;
 
 use super::listing::Arguments;
-use crate::options::getopt::{Known, Takes};
-use crate::{Failure, find, view, warn};
+use crate::job::options::getopt::{Known, Takes};
+use crate::job::view;
+use crate::{Failure, find, warn};
 use words::{Entity, Request, Verb};
 
 const SACCTMGR_HELP: &str = "\

@@ -12,7 +12,7 @@ use super::Outcome;
 use super::entries::{PROJECT, QOS, USER, changed, count, put_strings, strings};
 use super::fields::title;
 use super::words::{Assignment, Request, list};
-use crate::options::slurm::{bytes, seconds, time_limit};
+use crate::job::options::slurm::{bytes, seconds, time_limit};
 
 /// The fields with several limits, and their keys.
 pub(super) const TRES: [(&str, &str); 4] =

@@ -12,14 +12,14 @@ use super::fields::{self, Row, title};
 use super::qos::TRES;
 use super::words::{Entity, Request, list};
 use crate::Failure;
-use crate::places::groups_of;
+use crate::grid_engine::places::groups_of;
 use crate::slurm::listing::Arguments;
 use crate::slurm::listing::forms::{Units, long_duration};
 
 const QOS_FORMAT: &str = "Name,Priority,GraceTime,Preempt,PreemptExemptTime,PreemptMode,Flags%40,UsageThres,UsageFactor,\
     GrpTRES,GrpTRESMins,GrpTRESRunMins,GrpJobs,GrpSubmit,GrpWall,MaxTRES,MaxTRESPerNode,MaxTRESMins,MaxWall,MaxTRESPU,\
     MaxJobsPU,MaxSubmitPU,MaxTRESPA,MaxJobsPA,MaxSubmitPA,MinTRES";
-/// Slurm has more columns for users and associations. Programs parse these, which release 0.3.0 prints.
+/// Slurm has more columns for users and associations. Programs parse these, so they stay as they are.
 const ASSOCIATION_FORMAT: &str = "Cluster,Account,User,Partition,Share,QOS";
 const ACCOUNT_FORMAT: &str = "Account,Descr,Org";
 const ACCOUNT_ASSOCIATION_FORMAT: &str = "Account,Descr,Org,Cluster,ParentName,User,Share,Priority,GrpJobs,GrpNodes,GrpCPUs,\

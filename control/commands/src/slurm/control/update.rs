@@ -8,15 +8,15 @@ use plan::config::resources::{QOS, RESERVATION, RESERVE_MEMORY, Value};
 use plan::config::settings::Settings;
 use plan::slurm::{NO_ACCOUNT, clean_name};
 use plan::{Command, NewJob, Ranges, Refusal, Request, RunKey};
-use queue::formats::fit_to_cluster;
 use queue::lists::list;
 use queue::view::View;
 
 use super::each;
-use crate::options::dependency;
-use crate::options::slurm::{begin, bytes, mail_occasions, mails_each_task, priority, time_limit};
+use crate::job::options::dependency;
+use crate::job::options::slurm::{begin, bytes, mail_occasions, mails_each_task, priority, time_limit};
+use crate::job::{outcomes, view};
 use crate::slurm::submit::{known_as, project_of};
-use crate::{Failure, outcomes, view, warn};
+use crate::{Failure, warn};
 
 /// The keys. Of several that begin alike, an abbreviation means the first.
 const KEYS: [&str; 24] = [
@@ -213,8 +213,6 @@ pub(crate) fn update(pairs: &[(String, String)]) -> Result<(), Failure> {
             }
         }
         check(&changes.view, &job.new, &mut new).map_err(|failure| Refusal::Invalid(failure.text))?;
-        fit_to_cluster(&changes.view.layout, &mut new)
-            .map_err(|error| Refusal::Invalid(error.to_string()))?;
         commands.push(Command::Alter(Box::new(new)));
         // All or nothing.
         let View { queue, settings, .. } = &changes.view;

@@ -9,7 +9,7 @@ use toml_edit::value;
 use super::conf::Conf;
 use super::source::{Record, Setting, is_among};
 use super::wanted::{Role, Wanted, is_name};
-use crate::options::slurm::time_limit;
+use crate::job::options::slurm::time_limit;
 
 /// Any number turns fair share on. Only the weight of the tickets counts.
 const FAIR_SHARE_TICKETS: i64 = 10_000;

@@ -11,7 +11,7 @@ use super::nodes::Nodes;
 use super::qos;
 use super::source::{Record, Setting};
 use super::wanted::{Wanted, is_name, names};
-use crate::options::slurm::time_limit;
+use crate::job::options::slurm::time_limit;
 use crate::slurm::accounts::entries::{PROJECT, QOS, members_of};
 
 struct Partition<'a> {
@@ -236,7 +236,7 @@ fn set_keys(queue: &mut Item, partition: &Partition<'_>, general: &Record) {
         let command = if script.value.contains(['*', '?', '[']) && script.value.chars().all(is_safe) {
             format!("root@for each in $(ls -dr {}); do \"$each\" || exit; done", script.value)
         } else {
-            format!("root@'{}'", script.value.replace('\'', "'\\''"))
+            format!("root@{}", files::shell::quote(&script.value))
         };
         queue[key] = value(command);
     }

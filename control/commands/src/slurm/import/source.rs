@@ -175,15 +175,7 @@ pub(super) struct Sources {
 
 /// Decodes UTF-8, or UTF-16 with its byte order mark. Other bytes, which do no harm in a comment, become U+FFFD.
 fn decode(bytes: &[u8]) -> String {
-    let wide = |unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes.chunks(2).map(|pair| pair.try_into().map_or(0xfffd, unit)).collect();
-        String::from_utf16_lossy(&units)
-    };
-    let text = match bytes {
-        [0xff, 0xfe, ..] => wide(u16::from_le_bytes),
-        [0xfe, 0xff, ..] => wide(u16::from_be_bytes),
-        _ => String::from_utf8_lossy(bytes).into_owned(),
-    };
+    let (text, ..) = encoding_rs::UTF_8.decode(bytes);
     // Files that were joined have a mark in the middle.
     text.replace('\u{feff}', "").replace("\r\n", "\n").replace('\r', "\n")
 }

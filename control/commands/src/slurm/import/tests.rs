@@ -137,8 +137,8 @@ fn a_department_with_gpus_moves_in() {
     assert_eq!([queue("gpu").projects.join(","), queue("batch").projects.join(",")], ["vision,nlp", "*"]);
     assert_eq!(["cpu01", "gpu1"].map(|host| settings.queue_on(place("course"), host).seq_no), [1, 10]);
     assert_eq!(settings.access_lists[&queue("course").user_lists[0]], ["@students", "root"]);
-    assert_eq!(queue("batch").prolog.as_deref(), Some("root@'/etc/slurm/prolog.sh'"));
-    let defaults = crate::options::site_defaults(&site.layout()).unwrap();
+    assert_eq!(queue("batch").prolog.as_deref(), Some("root@/etc/slurm/prolog.sh"));
+    let defaults = crate::job::options::site_defaults(&site.layout()).unwrap();
     assert_eq!(defaults.queues.unwrap(), ["batch"]);
     assert_eq!(defaults.hard[0].value, "2000M");
 

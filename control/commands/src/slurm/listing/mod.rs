@@ -13,6 +13,7 @@ pub(super) mod efficiency;
 pub(super) mod forms;
 pub(super) mod jobs;
 pub(super) mod nodes;
+pub(super) mod printer;
 pub(super) mod steps;
 pub(super) mod table;
 
@@ -28,8 +29,9 @@ use plan::config::settings::Settings;
 use queue::local_time;
 use queue::view::View;
 
-use crate::options::getopt::{self, Given, Known};
-use crate::{Failure, Output, find, view, warn};
+use crate::job::options::getopt::{self, Given, Known};
+use crate::job::view;
+use crate::{Failure, Output, find, warn};
 use table::{Field, Table};
 
 /// A command line.

@@ -23,7 +23,8 @@ use super::accounts::entries::put_strings;
 use super::listing::forms::{long_duration, or_null};
 use super::listing::nodes;
 use super::listing::table::Cell;
-use crate::{Failure, Output, find, view};
+use crate::job::view;
+use crate::{Failure, Output, find};
 use draft::{ALL_NODES, BAD_TIME, Cluster, Draft};
 use request::{Request, names_reservation};
 

@@ -3,7 +3,7 @@
 use files::host_list;
 use plan::config::resources::whole;
 
-use crate::options::slurm::{begin, time_limit};
+use crate::job::options::slurm::{begin, time_limit};
 
 /// The length of a reservation with `Duration=UNLIMITED`, as in Slurm.
 const YEAR_MS: i64 = 365 * 86_400_000;

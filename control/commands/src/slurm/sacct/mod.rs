@@ -3,8 +3,8 @@
 //! 1. No text of a user holds the delimiter or a line break, so each parsable row has the same number of fields
 //!    (`names_and_comments_break_no_row` in the tests of `control`).
 
+pub(super) mod columns;
 pub(super) mod fields;
-pub(super) mod printer;
 mod window;
 
 use std::collections::BTreeSet;
@@ -18,10 +18,10 @@ use super::listing::forms::Units;
 use super::listing::jobs::{JobRow, Listing, Selection};
 use super::listing::steps::StepReader;
 use super::listing::{Arguments, owner_names, passes};
-use crate::options::getopt::{Known, Takes};
+use crate::job::options::getopt::{Known, Takes};
 use crate::{Failure, Output};
+use columns::Columns;
 use fields::Line;
-use printer::Printer;
 use window::Window;
 
 const HELP: &str = "\
@@ -156,10 +156,10 @@ fn sacct(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
         return Err(Failure::new(format!("Unknown arguments: {}", asked.words.join(" "))));
     }
     if asked.has("helpformat") {
-        return printer::list_fields(out, fields::ALL);
+        return columns::list_fields(out, fields::ALL);
     }
     let variable = std::env::var("SACCT_FORMAT").ok();
-    let printer = Printer::new(&asked, &formats(&asked, variable.as_deref()), fields::ALL)?;
+    let printer = Columns::new(&asked, &formats(&asked, variable.as_deref()), fields::ALL)?;
     let words = Selection::words(&asked.values(&["jobs"]))?;
     let window = Window::new(&asked, !words.is_empty(), now_ms() / 1000)?;
     let owners = owners(&asked, !words.is_empty())?;

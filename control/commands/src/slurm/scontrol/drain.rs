@@ -6,7 +6,7 @@ use plan::{Command, Refusal, Switch};
 use queue::view::View;
 
 use super::abbreviates;
-use crate::job_command::Changes;
+use crate::job::change::Changes;
 use crate::slurm::listing::nodes::{self, Node};
 use crate::{Failure, Output};
 

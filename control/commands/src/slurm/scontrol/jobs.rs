@@ -11,12 +11,13 @@ use queue::rows::number_list;
 use queue::view::Hosts;
 
 use super::show::{Record, Style, limit, typed};
+use crate::job::view;
 use crate::slurm::listing::forms::{Units, long_duration, moment, or_null};
 use crate::slurm::listing::jobs::{JobRow, Listing, Selection};
 use crate::slurm::listing::nodes::{Gres, gpus_by_kind};
 use crate::slurm::listing::steps::{StepReader, StepRow, derived_exit};
 use crate::slurm::squeue::unknown_job;
-use crate::{Failure, Output, find, view};
+use crate::{Failure, Output, find};
 
 /// What `--details` adds to a job.
 #[derive(Debug, Default)]

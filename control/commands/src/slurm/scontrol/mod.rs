@@ -12,7 +12,7 @@ use files::host_list;
 
 use super::listing::Arguments;
 use super::{control, reservations};
-use crate::options::getopt::{Known, Takes};
+use crate::job::options::getopt::{Known, Takes};
 use crate::{Failure, Output};
 use show::Style;
 

@@ -12,12 +12,13 @@ use plan::slurm::{KILL_WAIT_S, MIN_JOB_AGE_S};
 use queue::masters;
 use queue::view::View;
 
+use crate::job::view;
 use crate::slurm::VERSION;
 use crate::slurm::listing::forms::{Units, long_duration, moment, or_null};
 use crate::slurm::listing::nodes::{self, Gres, Node};
 use crate::slurm::listing::table::Cell;
 use crate::slurm::submit::default_partition;
-use crate::{Failure, Output, find, view};
+use crate::{Failure, Output, find};
 
 /// The lines of one record.
 pub(super) type Record = Vec<String>;

@@ -17,7 +17,7 @@ use super::listing::nodes::{self, Node, NodeState, Usage};
 use super::listing::table::{self, Table};
 use super::listing::{Arguments, passes};
 use super::submit::default_partition;
-use crate::options::getopt::{Known, Takes};
+use crate::job::options::getopt::{Known, Takes};
 use crate::{Failure, Output};
 use fields::{Row, SPANS, SUMS};
 

@@ -18,7 +18,7 @@ use super::listing::jobs::{JobRow, Listing, Selection, state_codes};
 use super::listing::steps::StepReader;
 use super::listing::table::{self, Order};
 use super::listing::{Arguments, entries, owner_names, passes};
-use crate::options::getopt::{Known, Takes};
+use crate::job::options::getopt::{Known, Takes};
 use crate::{Failure, Output, warn};
 
 const HELP: &str = "\

@@ -6,8 +6,8 @@ use plan::config::resources::whole;
 use pmi::Protocols;
 
 use super::resources::Resources;
-use crate::options::getopt::{Given, Known, Takes};
-use crate::options::slurm::{host_list, seconds};
+use crate::job::options::getopt::{Given, Known, Takes};
+use crate::job::options::slurm::{host_list, seconds};
 use crate::slurm::allocation::{Voice, take, take_patience, take_x11};
 use crate::{Failure, warn};
 
@@ -339,8 +339,8 @@ fn file_name(path: &str) -> &str {
 #[allow(clippy::unwrap_used)]
 pub(super) mod tests {
     use super::*;
-    use crate::options::slurm::OPTIONS;
-    use crate::options::{getopt, text};
+    use crate::job::options::slurm::OPTIONS;
+    use crate::job::options::{getopt, text};
 
     /// The options of a step in an existing job.
     pub fn read(line: &str) -> Result<Args, Failure> {

@@ -11,12 +11,13 @@ use std::time::{Duration, Instant};
 
 use files::watch::POLL;
 use ha::stream::terminal::{Raw, Size};
-use ha::stream::{CHUNK_BYTES, Frame, Usage, read_burst};
+use ha::stream::{CHUNK_BYTES, Frame, Usage};
 use nix::sys::signal::Signal;
 use plan::slurm::State;
 use plan::{Ranges, TaskRange};
 use pmi::{Action, Hub};
 use queue::steps::StepUsage;
+use steps::read_burst;
 
 use super::args::Args;
 use super::deadline::Deadline;
@@ -25,9 +26,9 @@ use super::job::Job;
 use super::output::Output;
 use super::record::Recorder;
 use super::step::{Route, Step};
+use crate::Failure;
 use crate::slurm::allocation::End;
 use crate::slurm::signals::{ENDING, Signals};
-use crate::{Failure, warn};
 
 /// The failures of tasks that end within this time share a line.
 const TICK: Duration = Duration::from_millis(200);
@@ -264,7 +265,8 @@ impl Attendant<'_> {
 
 /// The C library's words for a signal.
 fn signal_words(number: i32) -> String {
-    crate::qacct::signal_text(&(128 + number).to_string()).map_or(format!("Signal {number}"), str::to_owned)
+    crate::grid_engine::qacct::signal_text(&(128 + number).to_string())
+        .map_or(format!("Signal {number}"), str::to_owned)
 }
 
 /// The file whose content goes to the tasks.
@@ -362,12 +364,6 @@ pub(super) fn run(
             Ok(Event::Error(text)) => attendant.errors.push(text),
             Ok(Event::Closed(place, result)) => {
                 open -= 1;
-                if step.needs_new_server && result.is_ok() && attendant.usage[place].is_none() {
-                    let host = &attendant.hosts[place];
-                    warn(&format!(
-                        "{host} has started the job before the upgrade, so some options had no effect"
-                    ));
-                }
                 result.err().iter().for_each(|failure| attendant.lose(place, failure));
             }
             Err(_) => {}

@@ -6,15 +6,15 @@ use std::sync::mpsc::{self, SyncSender};
 use std::time::Instant;
 
 use files::disk;
-use ha::stream::tasks::{self, INPUT_WINDOW};
-use ha::stream::x11::{Connections, Screen};
 use ha::stream::{Frame, Received, Start, Stream, Usage};
 use queue::paths::QueuePaths;
 use queue::streams;
+use steps::tasks::{self, INPUT_WINDOW};
+use steps::x11::{Connections, Screen};
 
 use super::job::Job;
 use crate::Failure;
-use crate::qrsh::TASK_WITHIN;
+use crate::grid_engine::qrsh::TASK_WITHIN;
 
 /// The most pieces of input that wait in memory for their way to a host.
 const UNSENT_MAX: usize = 4;

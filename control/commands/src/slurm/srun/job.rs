@@ -14,10 +14,11 @@ use queue::steps::host::{self, SHARES, Shares};
 use queue::variables::{RUN, STEPS};
 use queue::{heartbeat, inbox, recover};
 
-use crate::exported::exported;
+use crate::job::exported::exported;
+use crate::job::view;
 use crate::slurm::JobRef;
 use crate::slurm::allocation::Allocation;
-use crate::{Failure, find, view};
+use crate::{Failure, find};
 
 /// `SLURM_STEP_ID` of a step with `--interactive`, as in Slurm.
 pub(super) const INTERACTIVE_STEP: u32 = 0xffff_fffa;
@@ -39,8 +40,8 @@ pub(super) struct Job {
     pub variables: BTreeMap<String, String>,
     /// The variables that name it, if the caller lacks them. Snakemake removes them, and Slurm sets them again for each task.
     pub restored: BTreeMap<String, String>,
-    /// Its GPUs and memory. `None` if release 0.3.0 has started it.
-    pub shares: Option<Shares>,
+    /// Its GPUs and memory.
+    pub shares: Shares,
     /// The file that its steps on this host share, if the caller has one.
     pub local_record: Option<PathBuf>,
     /// This process is a part of one of its steps.
@@ -95,7 +96,7 @@ impl Job {
             own_host: None,
             variables: BTreeMap::new(),
             restored: BTreeMap::new(),
-            shares: shares_in(variables, key),
+            shares: shares_in(variables, key).unwrap_or_default(),
             local_record: None,
             is_in_step: false,
             lacks_server: false,
@@ -177,7 +178,7 @@ impl Job {
                 .chain(account)
                 .map(|(name, value)| (name.to_owned(), value))
                 .collect(),
-            shares: Some(amounts),
+            shares: amounts,
             local_record: None,
             is_in_step: false,
             lacks_server: shares.len() == 1 && !(job.new.request.interactive && job.new.slurm.is_some()),
@@ -226,7 +227,7 @@ impl Job {
 
     /// What it has on each host. The types of the GPUs are looked up only for a step that asks for a `kind`.
     pub fn capacities(&self, kind: Option<&str>) -> Result<Vec<Capacity>, Failure> {
-        let shares = self.shares.clone().unwrap_or_default();
+        let shares = &self.shares;
         let is_known = shares.gpu_kind.is_some() || shares.gpus.iter().all(|count| *count == 0);
         let mut kinds = if kind.is_none() || is_known { Vec::new() } else { self.gpu_kinds()? };
         kinds.resize(self.hosts.len(), Vec::new());
@@ -254,10 +255,6 @@ impl Job {
             .flat_map(|(_, run)| &run.allocation.shares)
             .map(on_host)
             .collect()
-    }
-
-    pub fn why_no_gpus(&self) -> &'static str {
-        if self.shares.is_some() { "the job has no GPUs" } else { "the job has started before the upgrade" }
     }
 
     pub fn is_here(&self, host: &str) -> bool {

@@ -1,7 +1,7 @@
 //! What a step needs of its job, from its options and the job's own. It does no I/O.
 //!
-//! Release 0.3.0 gave a step all GPUs and all memory of its job. So a step waits for these only if its command line asks for them,
-//! and one that asks for more than the job has runs with a warning (`a_step_waits_only_for_what_it_names`).
+//! A step shares the GPUs and the memory of its job. It waits for these only if its command line asks for them. A step
+//! that asks for more than the job has runs with a warning (`a_step_waits_only_for_what_it_names`).
 
 use files::names::find_host;
 use plan::steps::binding::{CpuBind, GpuBind};
@@ -147,7 +147,7 @@ impl Shape {
             shape.binding.cpus.bind.get_or_insert(CpuBind::None);
         }
         if args.resources.binds_gpus() && shape.hosts.iter().all(|host| host.gpus.is_empty()) {
-            warn(&format!("--gpu-bind has no effect: {}", job.why_no_gpus()));
+            warn("--gpu-bind has no effect: the job has no GPUs");
         }
         Ok(shape)
     }
@@ -164,10 +164,8 @@ impl Shape {
         let name = asked.name;
         let mut all = self.hosts.iter().flat_map(|host| &host.gpus);
         if all.clone().next().is_none() {
-            // The task server of an older job divides its GPUs by itself.
-            let is_met = job.shares.is_none() && name == "gpus-per-task";
-            if !is_met && (asked.gpus != Gpus::None || job.shares.is_none()) {
-                warn(&format!("--{name} has no effect: {}", job.why_no_gpus()));
+            if asked.gpus != Gpus::None {
+                warn(&format!("--{name} has no effect: the job has no GPUs"));
             }
             return Ok(());
         }
@@ -194,7 +192,7 @@ impl Shape {
         let gpus = resources::gpus_by_task_of(job).filter(|_| !is_whole)?.gpus;
         if has_own {
             let all = self.when_idle.iter().map(|part| part.gpus.len() as u32).sum();
-            return Some(gpus).filter(|_| tasks_for_gpus(gpus, Gpus::Total(all), 1) == Some(self.need.tasks));
+            return (tasks_for_gpus(gpus, Gpus::Total(all), 1) == Some(self.need.tasks)).then_some(gpus);
         }
         self.adopt(Need { gpus, owns: Owns { gpus: false, ..self.need.owns }, ..self.need.clone() });
         Some(gpus)
@@ -282,7 +280,7 @@ mod tests {
         let shares =
             Shares { gpus: vec![2; 2], gpu_kind, memory_bytes: vec![1000 << 20; 2], ..Shares::default() };
         let mut job = job(&[4, 4], variables);
-        job.shares = Some(shares);
+        job.shares = shares;
         Shape::new(&read(line).unwrap(), &job)
     }
 

@@ -34,8 +34,8 @@ use std::sync::atomic::AtomicBool;
 use super::allocation::{Allocation, End, Request, take};
 use super::signals::{self, Signals};
 use super::{USAGE_ERROR, VERSION, submit};
-use crate::options::getopt::{self, Given};
-use crate::options::slurm::OPTIONS;
+use crate::job::options::getopt::{self, Given};
+use crate::job::options::slurm::OPTIONS;
 use crate::{Failure, text_args};
 use args::Args;
 use attend::Outcome;
@@ -114,7 +114,7 @@ fn srun(args: Vec<OsString>) -> Result<(), Failure> {
         return Err(Failure::new("No command given to execute."));
     }
     submit::check_together(&given)?;
-    ha::stream::raise_file_limit();
+    ::steps::raise_file_limit();
     signals::survive_large_files()?;
     given = args::with_environment(given);
     let named = take(&mut given, "jobid");

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::AsFd;
 
-use ha::stream::tasks::open_output;
+use steps::tasks::open_output;
 
 use super::args::Args;
 use super::step::{Route, Step};

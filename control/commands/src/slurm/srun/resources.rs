@@ -1,6 +1,6 @@
 //! The options for a step's GPUs and memory, and for the binding of its tasks.
 //!
-//! Release 0.3.0 took any value of these, so one that is not understood gives a warning and no error.
+//! A value that is not understood gives a warning and no error.
 
 use std::collections::BTreeMap;
 
@@ -9,8 +9,8 @@ use plan::steps::{Gpus, Memory};
 use queue::steps::host::Binding;
 
 use super::job::Job;
-use crate::options::getopt::Given;
-use crate::options::slurm::bytes;
+use crate::job::options::getopt::Given;
+use crate::job::options::slurm::bytes;
 use crate::warn;
 
 /// The options that a step inherits, and the variables that hold them.
@@ -179,11 +179,6 @@ impl Resources {
         let asked = Some(&gpu_value.rest).filter(|rest| !rest.is_empty());
         let gpus = asked.and_then(|rest| understood("gpu-bind", rest, GpuBind::parse(rest))).unwrap_or(gpus);
         Binding { cpus, cpu_option, shows_cpus: cpu_value.is_verbose, gpus, shows_gpus: gpu_value.is_verbose }
-    }
-
-    /// Whether the command line has `--gpus-per-task`.
-    pub fn counts_gpus_per_task(&self) -> bool {
-        self.own.contains_key("gpus-per-task")
     }
 
     /// Whether the command line has `--gpu-bind`.

@@ -3,22 +3,21 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use files::{host_list, version};
+use files::host_list;
 use ha::stream::terminal::Size;
-use ha::stream::x11::Screen;
 use ha::stream::{Start, Task};
-use plan::steps::binding::GpuBind;
 use plan::steps::{Gpus, Memory, Part};
 use pmi::{HostRanks, Plan, Protocols};
 use queue::slurm::{FileNames, file_name};
 use queue::steps::Admitted;
 use queue::steps::host::{self, Placement};
+use steps::x11::Screen;
 
 use super::args::Args;
 use super::job::{INTERACTIVE_STEP, Job};
 use super::layout::Shape;
-use crate::exported::exported;
-use crate::options::values;
+use crate::job::exported::exported;
+use crate::job::options::values;
 use crate::slurm::allocation::{self, X11};
 use crate::{Failure, find};
 
@@ -52,8 +51,6 @@ pub(super) struct Step {
     pub screen: Option<Screen>,
     /// It has a limit of memory of its own.
     pub limits_memory: bool,
-    /// It has options that a task server of release 0.3.0 ignores.
-    pub needs_new_server: bool,
 }
 
 /// Writes a list such as `2(x3),1`.
@@ -105,23 +102,6 @@ fn routes(args: &Args, names: &FileNames<'_>, directory: &str) -> [Route; 3] {
     [0, 1, 2].map(route)
 }
 
-/// The protocols for MPI programs. `is_local` says that all tasks run on this host.
-fn protocols(args: &Args, job: &Job, is_local: bool) -> Result<Protocols, Failure> {
-    let wanted = if args.is_launcher { Protocols::None } else { args.mpi.unwrap_or(Protocols::Any) };
-    if wanted == Protocols::None
-        || is_local
-        || (job.shares.is_some() && version::allows(job.layout.root(), version::SCHEDULER_5)?)
-    {
-        return Ok(wanted);
-    }
-    if args.mpi.is_some() {
-        crate::warn(
-            "--mpi and SLURM_MPI_TYPE have no effect until the upgrade is finalized, and in a job that is older",
-        );
-    }
-    Ok(Protocols::None)
-}
-
 /// The hosts that get a display, and the user's own. The choice of `salloc` or of an outer step holds only with a display.
 fn x11(args: &Args) -> Result<Option<(String, Screen)>, Failure> {
     match &args.x11 {
@@ -161,14 +141,14 @@ impl Step {
             name: format!("brickyard.{}.{number}", job.key),
             job: job.id,
             step: number,
-            protocols: protocols(args, job, used.iter().all(|host| job.is_here(&host.name)))?,
+            protocols: if args.is_launcher { Protocols::None } else { args.mpi.unwrap_or(Protocols::Any) },
             hosts: used,
             own: 0,
         };
         // Only a name with `%u` needs the user database, which may be slow.
         let has_files = args.files.iter().any(Option::is_some);
         let user = if has_files { files::users::me()?.name } else { String::new() };
-        let umask = crate::submit::umask();
+        let umask = crate::job::submit::umask();
         let mut parts = Vec::new();
         let mut tasks = BTreeMap::new();
         for (node, (own, HostRanks { name: host, ranks })) in
@@ -184,10 +164,6 @@ impl Step {
                 variables: common.clone(),
                 umask,
                 appends,
-                gpus_per_task: match shape.binding.gpus {
-                    GpuBind::PerTask(count) if args.resources.counts_gpus_per_task() => Some(count),
-                    _ => None,
-                },
                 tasks: Vec::new(),
                 placement: Some(host::encode(&placement)),
                 memory_bytes: shape.memory_limit(own),
@@ -235,13 +211,8 @@ impl Step {
             parts.push((host.clone(), Start { step: Some(part), ..start.clone() }));
         }
         let limits_memory = shape.need.memory != Memory::Shared;
-        let needs_new_server = limits_memory
-            || screen.is_some()
-            || args.mpi.is_some_and(|mpi| mpi != Protocols::None)
-            || args.resources.gpus.is_some()
-            || shape.binding.cpu_option.is_some();
         let tasks = tasks.into_values().collect();
-        Ok(Step { number, parts, tasks, appends, mpi, screen, limits_memory, needs_new_server })
+        Ok(Step { number, parts, tasks, appends, mpi, screen, limits_memory })
     }
 
     pub fn hosts(&self) -> impl Iterator<Item = &str> {

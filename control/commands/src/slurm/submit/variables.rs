@@ -1,7 +1,7 @@
 //! The input variables of `sbatch`, `salloc` and `srun`, such as `SBATCH_PARTITION`.
 
-use crate::options::getopt::{Given, Takes};
-use crate::options::slurm::OPTIONS;
+use crate::job::options::getopt::{Given, Takes};
+use crate::job::options::slurm::OPTIONS;
 use crate::warn;
 
 /// The variables without their prefix, and their options.

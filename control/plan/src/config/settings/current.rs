@@ -96,7 +96,7 @@ mod tests {
 
     use super::super::{InForce, Settings, create};
     use super::*;
-    use crate::config::{compatibility, queues, users};
+    use crate::config::{policy, queues, users};
 
     /// A new cluster whose master has accepted the settings.
     fn cluster() -> (tempfile::TempDir, Layout) {
@@ -155,9 +155,9 @@ mod tests {
     #[test]
     fn a_new_file_and_a_damaged_copy_end_its_use() {
         let (_dir, layout) = cluster();
-        let path = layout.config().join(compatibility::FILE);
+        let path = layout.config().join(policy::FILE);
         let mut texts = read(&layout).unwrap();
-        texts.retain(|name, _| name == compatibility::FILE);
+        texts.retain(|name, _| name == policy::FILE);
         texts.values_mut().for_each(String::clear);
         fs::remove_file(&path).unwrap();
         publish(&layout, &texts).unwrap();

@@ -15,8 +15,8 @@ use files::pattern::{self, WILDCARDS};
 use files::{Result, text_file};
 
 use super::SLOTS_MAX;
-use super::compatibility::{self, Compatibility};
 use super::hosts::{self, ALL_HOSTS, HostConfig, HostSet, HostsFile};
+use super::login_shells;
 use super::machines::{self, MachinesConfig};
 use super::maintenance::Window;
 use super::policy::{self, Policy};
@@ -91,8 +91,8 @@ pub struct Settings {
     pub reservations: Vec<Booking>,
     /// `scheduler.toml`.
     pub policy: Policy,
-    /// `compatibility.toml`.
-    pub compatibility: Compatibility,
+    /// The file names of the shells that start a job as a login shell.
+    pub login_shells: Vec<String>,
     /// `machines.toml`.
     pub machines: MachinesConfig,
     /// The enabled resource quota sets.
@@ -142,9 +142,13 @@ impl Settings {
             |name: &'static str| move |reason: String| text_file::refuse(&dir.join(name), None, &reason);
         let policy: Policy = text_file::parse(text(policy::FILE), &dir.join(policy::FILE))?;
         policy.check().map_err(within(policy::FILE))?;
-        let mut settings = Settings { policy, ..Settings::default() };
-        settings.compatibility = text_file::parse(text(compatibility::FILE), &dir.join(compatibility::FILE))?;
-        settings.compatibility.check().map_err(within(compatibility::FILE))?;
+        let (shells, file) = match &policy.login_shells {
+            Some(shells) => (Some(shells.clone()), policy::FILE),
+            None => (login_shells::of_old_file(text(login_shells::OLD_FILE), dir)?, login_shells::OLD_FILE),
+        };
+        let login_shells = shells.unwrap_or_else(|| login_shells::DEFAULT.map(str::to_owned).into());
+        login_shells::check(&login_shells).map_err(within(file))?;
+        let mut settings = Settings { policy, login_shells, ..Settings::default() };
         let users = text_file::parse(text(users::FILE), &dir.join(users::FILE))?;
         settings.add_users(users).map_err(within(users::FILE))?;
         let hosts = text_file::parse(text(hosts::FILE), &dir.join(hosts::FILE))?;

@@ -3,12 +3,11 @@
 use std::path::Path;
 
 use files::disk::{self, Disk};
-use files::layout::{Layout, create_once, exists};
+use files::layout::{Layout, create_once};
 use files::sealed::{self, MESSAGE_MAX};
 use files::{Error, Result, version};
 
-use crate::config::compatibility;
-use crate::config::queues;
+use crate::config::login_shells;
 
 use super::{STOCK, Settings, Texts, current};
 
@@ -38,7 +37,8 @@ fn read_each(layout: &Layout, mut read: impl FnMut(&str, &Path) -> Result<String
     let entry = |name: &str| {
         Ok((name.to_owned(), disk::optional(read(name, &layout.config().join(name)))?.unwrap_or_default()))
     };
-    STOCK.iter().map(|(name, _)| *name).chain([compatibility::FILE]).map(entry).collect()
+    // The old file comes first, because the master removes it after it has moved its key.
+    [login_shells::OLD_FILE].into_iter().chain(STOCK.iter().map(|(name, _)| *name)).map(entry).collect()
 }
 
 fn read_accepted(layout: &Layout) -> Result<Option<Texts>> {
@@ -85,7 +85,10 @@ impl InForce {
     fn from_texts(layout: &Layout, texts: Result<Texts>) -> Result<InForce> {
         let parse = |texts: Texts| Ok((Settings::parse(&texts, &layout.config())?, texts));
         let gate = |(settings, texts): (Settings, Texts)| {
-            crate::config::gates::check_settings(layout, &settings, &texts).map(|()| (settings, texts))
+            if settings.policy.login_shells.is_some() {
+                version::require(layout.root(), version::SCHEDULER_6, "login_shells in scheduler.toml")?;
+            }
+            Ok((settings, texts))
         };
         match texts.and_then(parse).and_then(gate) {
             Ok((settings, texts)) => Ok(InForce { settings, mistake: None, texts }),
@@ -110,15 +113,5 @@ impl InForce {
 
 /// Creates the stock files that are missing.
 pub fn create(disk: &Disk, layout: &Layout) -> Result<()> {
-    let is_new = !exists(&layout.id())? && !exists(&layout.config().join(queues::FILE))?;
-    if is_new {
-        compatibility::create(disk, layout)?;
-    }
-    // The new keys would change what works on an existing cluster.
-    let has_new_keys = is_new && version::allows(layout.root(), version::SCHEDULER_5)?;
-    for (name, text) in STOCK {
-        let text = if has_new_keys { text.to_owned() } else { crate::config::gates::without_new_keys(text) };
-        create_once(disk, &layout.config(), name, &text, 0o644)?;
-    }
-    Ok(())
+    STOCK.iter().try_for_each(|(name, text)| create_once(disk, &layout.config(), name, text, 0o644))
 }

@@ -23,7 +23,6 @@ use crate::client::file::File;
 use crate::client::readahead::{Outcome, Slot, Stream, part_of};
 use crate::client::rpc::{PIECE_BYTES, Stack};
 use crate::error::Error;
-use crate::locked;
 use crate::metrics::add;
 use crate::stuck::part_of_operation;
 use plan::{MissingPiece, Plan};
@@ -87,7 +86,7 @@ impl Client {
         let plan = Some(Plan::new(&file.inode, offset, len as u64)).filter(|plan| !plan.stack.is_old())?;
         let in_memory = |wanted: &MissingPiece| {
             let bytes = kept(file, wanted, reader).or_else(|| {
-                let outcome = locked(&file.readahead).find(&wanted.range(), wanted.file.version)?;
+                let outcome = file.readahead.lock().find(&wanted.range(), wanted.file.version)?;
                 let Some(Ok(whole)) = &*outcome.borrow() else { return None };
                 Some(wanted.part_of(whole))
             });
@@ -99,7 +98,7 @@ impl Client {
             return None;
         }
         self.read_ahead(file, &plan, reader);
-        plan.wanted.iter().for_each(|wanted| locked(&file.readahead).took(&wanted.range()));
+        plan.wanted.iter().for_each(|wanted| file.readahead.lock().took(&wanted.range()));
         let bytes = plan.assemble(&parts);
         add(&self.rpc().metrics.read_memory_bytes, bytes.len() as u64);
         Some(self.counted(bytes))
@@ -208,7 +207,7 @@ impl Client {
             kept => kept,
         };
         if let Some(bytes) = known {
-            locked(&file.readahead).took(&wanted.range());
+            file.readahead.lock().took(&wanted.range());
             add(&self.rpc().metrics.read_memory_bytes, bytes.len() as u64);
             return Ok(bytes);
         }
@@ -247,7 +246,7 @@ impl Client {
         if file.options.direct || plan.range.is_empty() {
             return;
         }
-        let (moment, mut ahead) = (plan.file, locked(&file.readahead));
+        let (moment, mut ahead) = (plan.file, file.readahead.lock());
         let most = self.rpc().config.readahead_handle_bytes * self.files.readahead_window.factor();
         let pieces = ahead.note(plan.range.start, plan.range.end - plan.range.start, moment.size, most);
         if !moment.is_settled {
@@ -291,7 +290,7 @@ fn kept(file: &File, wanted: &MissingPiece, reader: Reader) -> Option<Bytes> {
 
 /// The bytes of a piece that is being read ahead or was, unless that fails.
 async fn wait_for_ahead(file: &File, wanted: &MissingPiece) -> Option<Bytes> {
-    let mut outcome = locked(&file.readahead).find(&wanted.range(), wanted.file.version)?;
+    let mut outcome = file.readahead.lock().find(&wanted.range(), wanted.file.version)?;
     let done = outcome.wait_for(Option::is_some).await.ok()?;
     let Some(Ok(whole)) = &*done else { return None };
     Some(wanted.part_of(whole))

@@ -13,7 +13,6 @@ use crate::client::file::File;
 use crate::client::lease::Namespace;
 use crate::client::readahead::{FIRST_BYTES, Fetch, Leased, MAX_WINDOW, Outcome};
 use crate::client::rpc::{Stack, Validity};
-use crate::locked;
 use crate::metrics::add;
 
 const _: () = assert!(MAX_WINDOW <= MAX_INLINE_BATCH);
@@ -22,7 +21,7 @@ const _: () = assert!(MAX_WINDOW <= MAX_INLINE_BATCH);
 type Prefetch = (Attr, Fetch);
 
 fn leased(attr: &Attr, versions: FileVersions) -> Leased {
-    Leased { ino: attr.ino, stamp: (attr.ctime, versions), size: attr.size }
+    Leased { ino: attr.ino, stamp: (attr.change_id(), versions), size: attr.size }
 }
 
 /// The bytes that were read for a file, with the zeros that follow them.
@@ -43,7 +42,7 @@ impl Client {
         let bytes = outcome.borrow().clone()?.ok()?;
         let end = offset.saturating_add(len).min(size);
         if end >= bytes.len() as u64 {
-            locked(&self.files.next_files).remove(file.ino());
+            self.files.next_files.lock().remove(file.ino());
         }
         let part =
             (end <= bytes.len() as u64).then(|| bytes.slice(offset.min(end) as usize..end as usize))?;
@@ -66,7 +65,7 @@ impl Client {
         if offset == 0 {
             self.read_next_files(leased(&attr, versions), file.handle.0);
         }
-        Some((locked(&self.files.next_files).find(attr.ino, (attr.ctime, versions))?, attr.size))
+        Some((self.files.next_files.lock().find(attr.ino, (attr.change_id(), versions))?, attr.size))
     }
 
     fn has_write_lease(&self, ino: Ino) -> bool {
@@ -75,7 +74,7 @@ impl Client {
 
     fn read_next_files(&self, file: Leased, handle: u64) {
         let Some(dir) = self.namespace().directory_of(file.ino) else { return };
-        if !locked(&self.files.next_files).begin(dir, file, handle) {
+        if !self.files.next_files.lock().begin(dir, file, handle) {
             return;
         }
         let mut next = self.namespace().files_after(file.ino, MAX_WINDOW);
@@ -84,7 +83,7 @@ impl Client {
         // The attributes do not say where the chunks of a layered file are.
         next.retain(|(attr, _)| attr.kept || !attr.layered.0);
         let following: Vec<Leased> = next.iter().map(|(attr, versions)| leased(attr, *versions)).collect();
-        let fetches = locked(&self.files.next_files).add(&following);
+        let fetches = self.files.next_files.lock().add(&following);
         let fetches = fetches.into_iter().map(|(index, fetch)| (next[index].0.clone(), fetch));
         let (inline, on_bricks): (Vec<Prefetch>, Vec<Prefetch>) = fetches.partition(|(attr, _)| attr.kept);
         add(&self.rpc().metrics.readahead_files, (inline.len() + on_bricks.len()) as u64);

@@ -74,7 +74,7 @@ impl Plan {
         } else {
             Vec::new()
         };
-        let stack = state.stack(inode).for_program().with_known_holes(state.known_holes());
+        let stack = state.stack_with_holes(inode).for_program();
         Plan { range, file, stack, wanted, overlay }
     }
 

@@ -18,7 +18,7 @@ use wire::layer::Placement;
 use wire::layout::{FileLayout, Piece};
 use wire::meta::FsReply;
 use wire::ranges::Ranges;
-use wire::version::{Added, LEAN_LAYERS};
+use wire::version::Added;
 
 use super::{Copier, fragment_writes};
 use crate::client::rpc::{Change, ChunkListing, Existing, Fill, Stack, Validity, without};
@@ -49,6 +49,7 @@ impl Copier {
         let layout = task.layers.iter().chain([&task.to]).find_map(|layer| replicated(layer.placement));
         let source = Stack::new(task.file, layout.unwrap_or_default(), &task.layers, Validity::Lasting)
             .with_data(task.data.0.clone())
+            .with_known_holes(task.known_holes.0.clone())
             .with_holes(task.holes.0.clone());
         let has_source = !task.layers.is_empty() && source.layout.is_valid();
         let allocated_bytes = match task.to.placement {
@@ -68,9 +69,8 @@ impl Copier {
                     self.paced(bytes.end - start, self.code_stripe(&source, (&origin, stripe), bytes))
                         .await?;
                 }
-                let keeps_holes = self.files.rpc.map().version() >= LEAN_LAYERS;
                 // A layer without any bytes would count as an abandoned copy.
-                in_blocks(if keeps_holes { data_bytes.max(1) } else { layout.size })
+                in_blocks(data_bytes.max(1))
             }
             _ => return Err(Error::unexpected("the namespace", "a valid conversion")),
         };
@@ -107,7 +107,7 @@ impl Copier {
     async fn data_in(&self, source: &Stack, chunk: Existing) -> Result<Vec<Extent>, Error> {
         match chunk.fill {
             Fill::Whole => Ok(vec![Extent { offset: 0, len: source.layout.chunk_bytes }]),
-            Fill::Part => self.files.rpc.extents(source, chunk.index).await,
+            Fill::Part | Fill::Lost => self.files.rpc.extents(source, chunk.index).await,
             Fill::Empty => Ok(Vec::new()),
         }
     }

@@ -12,10 +12,11 @@ mod rebuild;
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use wire::brick::WriteOp;
 use wire::chunk::{ChunkKey, MAX_IO_BYTES};
@@ -30,7 +31,6 @@ use super::Files;
 use super::merges::InPlace;
 use crate::client::rpc::{Change, Stack};
 use crate::error::Error;
-use crate::locked;
 
 /// How long the client remembers a job that has ended. The long poll that repeats a job lasts much less.
 const REMEMBERED_FOR: Duration = Duration::from_secs(300);
@@ -61,11 +61,11 @@ pub(crate) struct Jobs {
 impl Jobs {
     /// Rule 1. Returns whether the job is new.
     fn begin(&self, job: JobKey) -> bool {
-        locked(&self.known).started.insert(job)
+        self.known.lock().started.insert(job)
     }
 
     fn end(&self, job: JobKey, now: Instant) {
-        let Known { started, ended } = &mut *locked(&self.known);
+        let Known { started, ended } = &mut *self.known.lock();
         let forgotten = ended.partition_point(|(at, _)| *at + REMEMBERED_FOR <= now);
         for (_, old) in ended.drain(..forgotten) {
             started.remove(&old);
@@ -75,7 +75,7 @@ impl Jobs {
 
     /// Whether no job runs, and none has ended after this time.
     pub(crate) fn is_idle_since(&self, since: Instant) -> bool {
-        let Known { started, ended } = &*locked(&self.known);
+        let Known { started, ended } = &*self.known.lock();
         started.len() == ended.len() && ended.back().is_none_or(|(at, _)| *at <= since)
     }
 }
@@ -232,7 +232,7 @@ mod tests {
         assert!(!jobs.begin(first), "the repetition has crossed the report");
         let later = now + REMEMBERED_FOR;
         jobs.end(second, later);
-        assert_eq!(locked(&jobs.known).started.len(), 2, "only the job that has ended long ago is forgotten");
+        assert_eq!(jobs.known.lock().started.len(), 2, "only the job that has ended long ago is forgotten");
         assert!(!jobs.is_idle_since(later), "one job runs");
         jobs.end(of_next_session, later);
         assert!(jobs.is_idle_since(later) && !jobs.is_idle_since(now));

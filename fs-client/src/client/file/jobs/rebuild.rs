@@ -5,17 +5,16 @@
 //!    (`rebuild_leaves_out_only_the_undecodable_blocks`, `wrong_decode_is_never_committed`).
 //! 2. It skips the fragments that an earlier attempt has completed. They count only if their brick has not restarted
 //!    between the listing and the last commit (`rebuild_continues_an_earlier_attempt`).
-//! 3. Below [`PARTIAL_REBUILDS`], a brick may read a hole as zeros. The worker then writes only complete fragments. A
-//!    chain that serves reads gets each part after the one before it is durable (`member_gets_its_absent_fragments_back`).
-//! 4. The worker asks for a rebuild of each other chain that lacks blocks of a stripe that it has completed. That stripe
+//! 3. The worker asks for a rebuild of each other chain that lacks blocks of a stripe that it has completed. That stripe
 //!    is not visited again, so two chains never keep asking for each other (`rebuild_reports_other_incomplete_chains`).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use erasure::{Fragment, Restored, Sources};
 use futures_util::future::{join_all, try_join_all};
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use wire::brick::{ChunkSummary, WriteOp};
@@ -26,12 +25,11 @@ use wire::id::{ChainId, Ino};
 use wire::job::{JobOutcome, MAX_UNDECODABLE, RebuildTask};
 use wire::layout::FileLayout;
 use wire::meta::ClusterRequest;
-use wire::version::{Added, PARTIAL_REBUILDS};
+use wire::version::Added;
 
 use super::Copier;
 use crate::client::rpc::{Change, Urgency};
 use crate::error::Error;
-use crate::locked;
 
 /// The chunks of each chain that are listed at a time.
 const PAGE: u32 = 1024;
@@ -214,22 +212,20 @@ impl Rebuild {
     /// Asks the leader for a rebuild of other chains (rule 4).
     async fn report_incomplete(&self, mut chains: Vec<ChainId>) {
         let rpc = &self.copier.files.rpc;
-        chains.retain(|chain| locked(&self.reported).insert(*chain));
+        chains.retain(|chain| self.reported.lock().insert(*chain));
         for chain in chains {
             if let Err(error) =
                 rpc.cluster_once(ClusterRequest::RefillChain(Added(chain)), rpc.deadline()).await
             {
                 tracing::warn!(%chain, %error, "could not ask for a rebuild; `brickyard check --repair` starts one");
-                locked(&self.reported).remove(&chain);
+                self.reported.lock().remove(&chain);
             }
         }
     }
 
-    /// Writes the new blocks of a fragment (rule 3).
+    /// Writes the new blocks of a fragment.
     async fn write(&self, key: ChunkKey, restored: Restored) -> Result<(), Error> {
-        let map = self.copier.files.rpc.map();
-        let allows_holes = map.version() >= PARTIAL_REBUILDS;
-        if restored.new.is_empty() || !(restored.is_complete || allows_holes) {
+        if restored.new.is_empty() {
             return Ok(());
         }
         let bytes = Bytes::from(restored.bytes);
@@ -241,11 +237,7 @@ impl Rebuild {
                 writes.push(Change { chain: Some(self.task.chain), ..write });
             }
         }
-        let is_read = map.group(self.task.group).is_some_and(|group| group.chains.contains(&self.task.chain));
-        for batch in writes.chunks(if is_read && !allows_holes { 1 } else { writes.len() }) {
-            self.copier.write((key.ino, FileLayout::default()), batch.to_vec()).await?;
-        }
-        Ok(())
+        self.copier.write((key.ino, FileLayout::default()), writes).await
     }
 
     /// What the other fragments add to the one with this key, unless the result differs from its hash.

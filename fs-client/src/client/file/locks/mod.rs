@@ -1,4 +1,4 @@
-//! File locks. The namespace grants them, and the client records each with its open file.
+//! File locks. The namespace or a [`delegation`] grants them, and the client records each with its open file.
 //!
 //! 1. Before a lock is released, the writes under it and the file's size are visible to other clients
 //!    (`what_was_written_under_a_lock_is_seen_by_the_next_holder`).
@@ -17,6 +17,7 @@
 //!    (`lock_beside_a_release_takes_no_guard`).
 
 mod broken;
+mod delegation;
 mod table;
 
 use std::sync::Arc;
@@ -28,6 +29,7 @@ use tokio::time::Instant;
 use wire::id::{Ino, LockGeneration, LockHandle, LockOwner, SessionId};
 use wire::meta::{FsReply, FsRequest, LockHeld, LockKind, LockRange, LockRequest};
 
+pub(crate) use delegation::LockDelegations;
 pub use table::Lock;
 pub(crate) use table::{Locks, SavedLock};
 
@@ -60,26 +62,37 @@ impl Files {
 
     /// The last step before a descriptor is closed. Requests that conflict with its locks then wait briefly (rule 6).
     pub(crate) async fn announce_close(&self, file: &File) {
-        if self.locks.are_held_by(file) && !self.rpc.session.is_in_jeopardy() {
-            let request = FsRequest::MayDropLocks { handle: file.handle };
-            if let Err(error) = self.namespace.fs_until(request, Instant::now() + LEAVE_WITHIN).await {
-                tracing::debug!(inode = %file.ino(), %error, "could not announce a close; other clients may still see the file's locks");
-            }
+        if self.locks.are_held_by(file) && !self.has_lock_delegation(file.ino()) {
+            self.announce_close_of(file.ino(), file.handle).await;
         }
         self.locks.note_flush(file);
     }
 
+    async fn announce_close_of(&self, ino: Ino, handle: LockHandle) {
+        let request = FsRequest::MayDropLocks { handle };
+        if !self.rpc.session.is_in_jeopardy()
+            && let Err(error) = self.namespace.fs_until(request, Instant::now() + LEAVE_WITHIN).await
+        {
+            tracing::debug!(inode = %ino, %error, "could not announce a close; other clients may still see the file's locks");
+        }
+    }
+
     /// Requests or tests a lock, and retries while the conflicting lock belongs to a file that was closed here (rule
-    /// 6).
+    /// 6), or is a delegation.
     async fn ask_past_closed(
         &self,
         verb: fn(LockRequest) -> FsRequest,
         wish: LockRequest,
     ) -> Result<FsReply, Error> {
         let begun = Instant::now();
+        let mut retry = self.rpc.retry();
         loop {
-            let reply = self.namespace.fs(verb(wish)).await?;
+            let reply = self.ask_about_locks(wish.ino, verb(wish)).await?;
             let handle = match &reply {
+                FsReply::LockedBy(Some(held)) if held.is_delegation() => {
+                    retry.pause("another mount to return the file's locks", "it does not answer").await?;
+                    continue;
+                }
                 FsReply::LockedBy(Some(held)) if held.session == self.rpc.session.id() => held.handle,
                 _ => return Ok(reply),
             };
@@ -105,6 +118,7 @@ impl Files {
         cancelled: Option<&Notify>,
     ) -> Result<LockGeneration, Error> {
         let wish = lock.wish(file);
+        let begun = Instant::now();
         loop {
             if file.is_lost() {
                 return Err(Error::LockLost);
@@ -114,7 +128,7 @@ impl Files {
             let asked = self.locks.note(file, &lock);
             let session = self.rpc.session.id();
             let reply = match cancelled {
-                Some(_) => self.namespace.fs(FsRequest::Lock(wish)).await,
+                Some(_) => self.ask_about_locks(wish.ino, FsRequest::Lock(wish)).await,
                 None => self.ask_past_closed(FsRequest::Lock, wish).await,
             };
             // Rule 7. This also follows an error, because the namespace may have granted the lock anyway.
@@ -156,7 +170,7 @@ impl Files {
                     self.leave_line(wish).await;
                     return Err(Error::Locked);
                 }
-                waited = self.wait_for_lock(wish) => waited?,
+                waited = self.wait_for_lock(wish, begun) => waited?,
             }
         }
     }
@@ -173,7 +187,10 @@ impl Files {
     }
 
     /// Returns when a lock may be free.
-    async fn wait_for_lock(&self, wish: LockRequest) -> Result<(), Error> {
+    async fn wait_for_lock(self: &Arc<Self>, wish: LockRequest, since: Instant) -> Result<(), Error> {
+        if !self.rpc.session.is_in_jeopardy() && self.wait_under_delegation(&wish, since).await {
+            return Ok(());
+        }
         loop {
             crate::stuck::waiting_for(|| "another holder to release the lock".to_owned());
             match self.namespace.fs(FsRequest::AwaitLock { lock: wish, wait_ms: WAIT_MS }).await {
@@ -205,7 +222,7 @@ impl Files {
         self.end_guards(Ending::Released, ino, |lock| (lock.kind, lock.owner) == (kind, owner)).await;
         let shown = self.write_back(&file.inode).await;
         let begun = self.locks.mark();
-        self.namespace.fs(FsRequest::Unlock { ino, kind, owner, range }).await?;
+        self.ask_about_locks(ino, FsRequest::Unlock { ino, kind, owner, range }).await?;
         if range == LockRange::ALL {
             self.locks.forget(ino, begun, |taken| (taken.kind, taken.owner) == (kind, owner));
         }
@@ -230,7 +247,7 @@ impl Files {
     /// Releases all locks that were taken through one open file.
     async fn release_handle(&self, ino: Ino, handle: LockHandle) -> Result<(), Error> {
         let begun = self.locks.mark();
-        self.namespace.fs(FsRequest::DropLocks { ino, handle }).await?;
+        self.ask_about_locks(ino, FsRequest::DropLocks { ino, handle }).await?;
         self.locks.forget(ino, begun, |taken| taken.handle == handle);
         Ok(())
     }

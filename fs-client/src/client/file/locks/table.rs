@@ -2,8 +2,9 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use wire::id::{Ino, LockHandle, LockOwner};
@@ -12,7 +13,6 @@ use wire::timing::RELEASED_WITHIN;
 
 use crate::client::file::File;
 use crate::client::lease::guards::HeldLock;
-use crate::locked;
 
 /// A lock that is wanted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -93,7 +93,7 @@ impl Locks {
     /// Records that an owner may hold a lock from now on.
     pub(super) fn note(&self, file: &Arc<File>, lock: &Lock) -> Mark {
         let (kind, owner, handle) = (lock.kind, lock.owner, file.handle);
-        let mut taken = locked(&self.taken);
+        let mut taken = self.taken.lock();
         let (of_file, now) = (taken.entry(file.ino()).or_default(), self.mark());
         match of_file.iter_mut().find(|t| (t.kind, t.owner, t.handle) == (kind, owner, handle)) {
             Some(known) => known.noted = now,
@@ -119,7 +119,7 @@ impl Locks {
 
     /// Records the grant of the request that was noted at `asked`. A guard needs a lock that is certainly held.
     pub(super) fn granted(&self, file: &File, lock: &Lock, asked: Mark) {
-        let mut taken = locked(&self.taken);
+        let mut taken = self.taken.lock();
         let of_file = taken.get_mut(&file.ino()).into_iter().flatten();
         for own in of_file.filter(|t| (t.kind, t.owner, t.handle) == (lock.kind, lock.owner, file.handle)) {
             own.granted = true;
@@ -131,19 +131,19 @@ impl Locks {
 
     /// A lock on a file that a process has taken and is not releasing.
     pub(crate) fn guardable(&self, ino: Ino, pid: u32) -> Option<HeldLock> {
-        locked(&self.taken).get(&ino)?.iter().find(|t| t.guardable_by == Some(pid)).map(|t| t.on(ino))
+        self.taken.lock().get(&ino)?.iter().find(|t| t.guardable_by == Some(pid)).map(|t| t.on(ino))
     }
 
     /// Refuses new guards on some locks.
     pub(crate) fn stop_guarding(&self, ino: Ino, which: impl Fn(&HeldLock) -> bool) {
-        let mut taken = locked(&self.taken);
+        let mut taken = self.taken.lock();
         let of_file = taken.get_mut(&ino).into_iter().flatten();
         of_file.filter(|t| which(&t.on(ino))).for_each(|t| t.guardable_by = None);
     }
 
     /// Takes out all that were granted.
     pub(super) fn take_granted(&self) -> Vec<Taken> {
-        let mut taken = locked(&self.taken);
+        let mut taken = self.taken.lock();
         let granted = taken.values_mut().flat_map(|of_file| of_file.extract_if(.., |t| t.granted)).collect();
         taken.retain(|_, of_file| !of_file.is_empty());
         granted
@@ -151,7 +151,7 @@ impl Locks {
 
     /// Whether an owner that matches `which` may hold a lock on a file.
     pub(super) fn has(&self, ino: Ino, which: impl Fn(&Taken) -> bool) -> bool {
-        locked(&self.taken).get(&ino).is_some_and(|taken| taken.iter().any(which))
+        self.taken.lock().get(&ino).is_some_and(|taken| taken.iter().any(which))
     }
 
     /// Whether locks may be held through an open file.
@@ -166,9 +166,15 @@ impl Locks {
 
     /// A descriptor of the file is being closed. The kernel does not say whether it is the last one.
     pub(crate) fn note_flush(&self, file: &File) {
-        let mut taken = locked(&self.taken);
+        let mut taken = self.taken.lock();
         let of_file = taken.get_mut(&file.ino()).into_iter().flatten();
         of_file.filter(|t| t.handle == file.handle).for_each(|t| t.flushed = Some(Instant::now()));
+    }
+
+    /// The open files with locks on an inode that may have been closed at the time `asked`.
+    pub(super) fn closing(&self, ino: Ino, asked: Instant) -> HashSet<LockHandle> {
+        let taken = self.taken.lock();
+        taken.get(&ino).into_iter().flatten().filter(|t| !t.is_open(asked)).map(|t| t.handle).collect()
     }
 
     /// Whether any owner may hold a lock on a file.
@@ -178,24 +184,24 @@ impl Locks {
 
     /// The open file that a broken lock was taken through, if it is still open.
     pub(crate) fn file_of(&self, recall: LockRecall) -> Option<Arc<File>> {
-        let taken = locked(&self.taken);
+        let taken = self.taken.lock();
         taken.get(&recall.ino)?.iter().find(|t| t.handle == recall.handle)?.file.upgrade()
     }
 
     /// Starts the release of a broken lock. Returns `false` if it has already started.
     pub(crate) fn begin_recall(&self, recall: LockRecall) -> bool {
-        locked(&self.recalls).insert(recall)
+        self.recalls.lock().insert(recall)
     }
 
     pub(crate) fn end_recall(&self, recall: LockRecall) {
-        locked(&self.recalls).remove(&recall);
+        self.recalls.lock().remove(&recall);
     }
 
     /// The file takes no change any more; whether it did before.
     pub(crate) fn note_lost(&self, file: &Arc<File>) -> bool {
         // Done first, so that no process reads another owner's token instead.
         let (handle, weak) = (file.handle, Arc::downgrade(file));
-        let mut lost = locked(&self.lost);
+        let mut lost = self.lost.lock();
         let is_new = !file.lost.swap(true, Ordering::AcqRel);
         if is_new {
             lost.entry(file.ino()).or_default().push(Lost { handle, file: weak });
@@ -206,9 +212,11 @@ impl Locks {
 
     /// Whether an open file has lost a lock on an inode.
     pub(crate) fn has_lost(&self, ino: Ino, which: impl Fn(LockHandle) -> bool) -> bool {
-        let mut lost = locked(&self.lost);
+        let mut lost = self.lost.lock();
         lost.retain(|_, of_file| {
-            of_file.retain(|lost| lost.file.strong_count() > 0);
+            // A background task can still have a file that is closed.
+            of_file
+                .retain(|lost| lost.file.upgrade().is_some_and(|file| !file.closed.load(Ordering::Acquire)));
             !of_file.is_empty()
         });
         lost.get(&ino).is_some_and(|of_file| of_file.iter().any(|lost| which(lost.handle)))
@@ -217,7 +225,7 @@ impl Locks {
     /// Forgets the matching owners after a release that began at `begun`. An owner that was noted since then stays, because
     /// the namespace may have granted its lock after the release.
     pub(super) fn forget(&self, ino: Ino, begun: Mark, which: impl Fn(&Taken) -> bool) {
-        let mut taken = locked(&self.taken);
+        let mut taken = self.taken.lock();
         if let Some(of_file) = taken.get_mut(&ino) {
             of_file.retain(|t| t.noted > begun || !which(t));
             for kept in of_file.iter_mut().filter(|t| which(t)) {
@@ -247,11 +255,11 @@ pub(crate) struct SavedLock {
 impl Locks {
     /// Whether a broken lock is being released.
     pub(crate) fn is_any_recalled(&self) -> bool {
-        !locked(&self.recalls).is_empty()
+        !self.recalls.lock().is_empty()
     }
 
     pub(super) fn of_closed_files(&self) -> HashSet<(Ino, LockHandle)> {
-        let taken = locked(&self.taken);
+        let taken = self.taken.lock();
         let all = taken.iter().flat_map(|(ino, of_file)| of_file.iter().map(|taken| (*ino, taken)));
         all.filter(|(_, taken)| taken.file.strong_count() == 0)
             .map(|(ino, taken)| (ino, taken.handle))
@@ -262,7 +270,7 @@ impl Locks {
         // Each file knows whether it has lost a lock, and the leader repeats its recalls.
         let Locks { taken, marks: _, lost: _, recalls: _ } = self;
         let mut saved = Vec::new();
-        for (&ino, of_file) in locked(taken).iter() {
+        for (&ino, of_file) in taken.lock().iter() {
             for &Taken { kind, owner, handle, granted, guardable_by, flushed, file: _, noted: _, since: _ } in
                 of_file
             {
@@ -288,11 +296,11 @@ impl Locks {
                 noted: Mark::default(),
                 since: Mark::default(),
             };
-            locked(&self.taken).entry(ino).or_default().push(taken);
+            self.taken.lock().entry(ino).or_default().push(taken);
         }
         for file in files.iter().filter(|file| file.is_lost()) {
             let lost = Lost { handle: file.handle, file: Arc::downgrade(file) };
-            locked(&self.lost).entry(file.ino()).or_default().push(lost);
+            self.lost.lock().entry(file.ino()).or_default().push(lost);
         }
     }
 }

@@ -11,12 +11,11 @@ use wire::id::Ino;
 use wire::meta::{
     DelegatedOp, DelegatedStep, FsReply, FsRequest, LeasePayload, MAX_FLUSH_STEPS, ReadLeaseRequest,
 };
-use wire::version::{DIRECTORY_BATCHES, Since};
+use wire::version::Since;
 
 use super::{Namespace, SeenLosses};
 use crate::client::rpc::RequestTime;
 use crate::error::Error;
-use crate::locked;
 use crate::metrics::add;
 
 /// How long steps are batched, unless a caller waits for their flush. A mount that crashes loses them.
@@ -29,6 +28,16 @@ fn may_free_a_file(deed: &DelegatedOp) -> bool {
     matches!(deed, DelegatedOp::Unlink { .. } | DelegatedOp::Rename { .. } | DelegatedOp::Close { .. })
 }
 
+/// How many of these steps one request can carry.
+pub(super) fn count_fitting<'a>(steps: impl IntoIterator<Item = &'a DelegatedStep>) -> usize {
+    let mut bytes = 0;
+    let fits = |step: &&DelegatedStep| {
+        bytes += step.op.max_encoded_bytes();
+        bytes <= MOST_BYTES
+    };
+    steps.into_iter().take(MAX_FLUSH_STEPS).take_while(fits).count()
+}
+
 impl Namespace {
     /// Returns when the steps up to `upto` are flushed.
     pub(super) async fn until_told(&self, upto: u64) {
@@ -37,7 +46,7 @@ impl Namespace {
             return;
         }
         let _wait = wire::trace::wait("delegated operations");
-        locked(&self.delegations.state).is_urgent = true;
+        self.delegations.state.lock().is_urgent = true;
         self.delegations.hurry.notify_one();
         // The sender lives as long as this.
         let _ = told.wait_for(|told| *told >= upto).await;
@@ -56,7 +65,7 @@ impl Namespace {
 
     /// Returns when the namespace has applied every delegated operation so far.
     pub(crate) async fn until_all_known(&self) -> Result<(), Error> {
-        let taken = locked(&self.delegations.state).taken;
+        let taken = self.delegations.state.lock().taken;
         self.until_told_in_time(taken).await
     }
 
@@ -84,12 +93,12 @@ impl Namespace {
                 Ok(()) = maps.changed() => false,
                 () = self.rpc.stopped() => true,
             };
-            if !is_over && !locked(&self.delegations.state).is_urgent {
+            if !is_over && !self.delegations.state.lock().is_urgent {
                 let _ = timeout(GATHER, self.delegations.hurry.notified()).await;
             }
             // Never cancelled, because steps that have left the queue exist nowhere else.
             while self.tell_steps().await {}
-            if is_over && locked(&self.delegations.state).steps.is_empty() {
+            if is_over && self.delegations.state.lock().steps.is_empty() {
                 return;
             }
         }
@@ -100,16 +109,11 @@ impl Namespace {
     async fn tell_steps(self: &Arc<Self>) -> bool {
         let reign = self.rpc.map().reign;
         let (steps, numbers, upto, has_old_numbers, are_left) = {
-            let mut state = locked(&self.delegations.state);
+            let mut state = self.delegations.state.lock();
             state.is_urgent = false;
-            let mut bytes = 0;
-            let fits = |step: &&DelegatedStep| {
-                bytes += step.op.max_encoded_bytes();
-                bytes <= MOST_BYTES
-            };
-            let count = state.steps.iter().take(MAX_FLUSH_STEPS).take_while(fits).count();
+            let count = count_fitting(&state.steps);
             let steps: Vec<DelegatedStep> = state.steps.drain(..count).collect();
-            state.telling = count;
+            state.telling.clone_from(&steps);
             let upto = state.taken - state.steps.len() as u64;
             let are_left = !state.steps.is_empty();
             (steps, state.wanted_numbers(reign), upto, state.has_old_numbers(reign), are_left)
@@ -149,7 +153,7 @@ impl Namespace {
             Ok(FsReply::Flushed {
                 reserved: numbers, layouts, failures, is_near_quota: is_scarce, ..
             }) => {
-                locked(&self.delegations.state).add_numbers(numbers, reign, self.rpc.map().reign);
+                self.delegations.state.lock().add_numbers(numbers, reign, self.rpc.map().reign);
                 if let Some(observer) = self.observer() {
                     layouts.into_iter().for_each(|(ino, layout)| observer.clone().placed(ino, layout));
                 }
@@ -166,12 +170,12 @@ impl Namespace {
                 });
                 self.give_all_delegations();
                 // Others are asked for with the next directory.
-                locked(&self.delegations.state).numbers.clear();
+                self.delegations.state.lock().numbers.clear();
                 steps.iter().for_each(|step| self.could_not(Some(step), &error));
             }
         }
-        let mut state = locked(&self.delegations.state);
-        state.telling = 0;
+        let mut state = self.delegations.state.lock();
+        state.telling.clear();
         state.last_of.retain(|_, last| *last > upto);
         let more =
             state.is_urgent || are_left || state.steps.len() >= MAX_FLUSH_STEPS || self.rpc.is_stopping();
@@ -186,8 +190,8 @@ impl Namespace {
 
     /// The payload of a flush.
     fn take_dropped_leases(&self) -> Bytes {
-        let dropped = std::mem::take(&mut locked(&self.delegations.state).dropped);
-        if dropped.is_empty() || self.rpc.map().version() < DIRECTORY_BATCHES {
+        let dropped = std::mem::take(&mut self.delegations.state.lock().dropped);
+        if dropped.is_empty() {
             return Bytes::new();
         }
         ReadLeaseRequest { dropped: Since(dropped), ..ReadLeaseRequest::default() }.to_payload()

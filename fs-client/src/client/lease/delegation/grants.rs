@@ -10,14 +10,13 @@ use wire::id::{DirCookie, Ino, SessionId};
 use wire::meta::{
     Attr, FsReply, FsRequest, List, MAX_DIR_ENTRIES, MAX_DIRECTORY_BATCH, Name, Page, PageStart,
 };
-use wire::version::{Added, DIRECTORY_BATCHES};
+use wire::version::Added;
 
 use super::super::guards;
 use super::super::read::Listing;
 use super::Namespace;
 use super::hold::Root;
 use super::trees::Child;
-use crate::locked;
 
 /// Longest wait for a directory.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -54,23 +53,18 @@ impl Namespace {
         self.after_taking();
     }
 
-    /// Whether the client can request a batch of delegations.
-    pub(super) fn takes_batches(&self) -> bool {
-        self.rpc.map().version() >= DIRECTORY_BATCHES && self.leases.are_wanted()
-    }
-
     /// Has a delegation cover the files in its directory, if a change of this entry needs that. The caller has entered
     /// the directory, so no newer delegation replaces this one meanwhile.
     pub(crate) async fn before_file_change(&self, dir: Ino, name: &Name) {
-        let is_needed = locked(&self.delegations.state).is_uncovered(dir, name);
-        if !is_needed || !self.takes_batches() || guards::is_guarded() {
+        let is_needed = self.delegations.state.lock().is_uncovered(dir, name);
+        if !is_needed || !self.leases.are_wanted() || guards::is_guarded() {
             return;
         }
         let request = FsRequest::TakeDelegations(Added(vec![dir]));
         let answer = self.ask_fs(request, Instant::now() + PATIENCE).await;
         let is_granted =
             matches!(answer, Ok(FsReply::Delegations(delegated)) if delegated.0.dirs.contains(&dir));
-        let mut state = locked(&self.delegations.state);
+        let mut state = self.delegations.state.lock();
         if let Some(root) = state.roots.get_mut(&dir) {
             root.covers_files |= is_granted;
         } else {
@@ -137,7 +131,7 @@ impl Namespace {
 
     /// Starts to use a delegation, or has it released.
     fn end_taking(&self, session: SessionId, dir: Ino, granted: Option<Granted>) {
-        let mut state = locked(&self.delegations.state);
+        let mut state = self.delegations.state.lock();
         state.taking.remove(&dir);
         let is_spoiled = state.spoiled.remove(&dir);
         let is_ours = !is_spoiled && state.session == session && !state.giving.contains_key(&dir);
@@ -169,7 +163,7 @@ impl Namespace {
         loop {
             let settled = self.delegations.settled.notified();
             {
-                let mut state = locked(&self.delegations.state);
+                let mut state = self.delegations.state.lock();
                 if dirs.iter().all(|dir| state.is_quiet(*dir)) {
                     // The reply includes the earlier changes.
                     dirs.iter().for_each(|dir| _ = state.spoiled.remove(dir));
@@ -185,8 +179,7 @@ impl Namespace {
     async fn ask_for_delegation(&self, dir: Ino, purpose: Purpose) -> Option<Granted> {
         self.until_quiet(&[dir]).await?;
         let reign = self.rpc.map().reign;
-        let numbers = locked(&self.delegations.state).wanted_numbers(reign);
-        // An older leader recalls this client's own read lease at the grant.
+        let numbers = self.delegations.state.lock().wanted_numbers(reign);
         let cached = self.last_listing(dir);
         let request = match purpose {
             Purpose::Changes(uid) => FsRequest::TakeDelegation { dir, uid, reserve: numbers },
@@ -197,7 +190,7 @@ impl Namespace {
         else {
             return None;
         };
-        locked(&self.delegations.state).add_numbers(numbers, reign, self.rpc.map().reign);
+        self.delegations.state.lock().add_numbers(numbers, reign, self.rpc.map().reign);
         let listing =
             if attr.size == 0 { None } else { Some(self.complete_listing(&attr, cached, purpose).await?) };
         Some(Granted { attr, listing, only_for, covers_files: false })
@@ -234,7 +227,7 @@ impl Namespace {
         // The leader grants no lease on a directory that it has delegated, even if the client has not used that.
         self.leases.end_cover([dir].into_iter());
         self.until_taken_back().await;
-        let taken = locked(&self.delegations.state).taken;
+        let taken = self.delegations.state.lock().taken;
         self.until_told(taken).await;
         while self.rpc.session.id() == session && !self.rpc.is_stopping() {
             let until = self.rpc.deadline();
@@ -244,7 +237,7 @@ impl Namespace {
             }
             self.rpc.sleep_unless_stopping(AGAIN).await;
         }
-        let mut state = locked(&self.delegations.state);
+        let mut state = self.delegations.state.lock();
         // Earlier replies about the directory assumed that this client held its delegation.
         self.leases.forget_these(&[dir]);
         if let Some(tasks) = state.giving.get_mut(&dir) {

@@ -21,7 +21,6 @@ use super::removals::Subdirs;
 use super::{Delegations, Namespace, State};
 use crate::client::rpc::{Service, reads_file};
 use crate::error::Error;
-use crate::locked;
 use crate::stuck::waiting_for;
 
 /// The idle time after which a delegation is released, so that a crash of this machine delays no other client.
@@ -110,7 +109,7 @@ pub(crate) struct Entry<'a> {
 
 impl Drop for Entry<'_> {
     fn drop(&mut self) {
-        let mut state = locked(&self.delegations.state);
+        let mut state = self.delegations.state.lock();
         for dir in self.dirs {
             let changes = state.changes(dir);
             changes.under_way = changes.under_way.saturating_sub(1);
@@ -146,6 +145,7 @@ fn shows_more_than_names(request: &FsRequest) -> bool {
             | FsRequest::RemoveXattr { .. }
             | FsRequest::Unlock { .. }
             | FsRequest::DropLocks { .. }
+            | FsRequest::ReturnLocks(_)
     )
 }
 
@@ -224,7 +224,7 @@ impl Calling<'_> {
     /// Records the reply, which may be a rejection.
     pub(crate) fn answered(mut self, reply: Option<&FsReply>) {
         self.is_answered = true;
-        let mut state = locked(&self.delegations.state);
+        let mut state = self.delegations.state.lock();
         let attr = reply.and_then(FsReply::attr);
         let is_known = |state: &mut State, attr: &Attr| state.trees.learn(attr, self.asked);
         let learned = attr.filter(|attr| is_known(&mut state, attr)).map(|attr| attr.ino);
@@ -259,7 +259,7 @@ impl Drop for Calling<'_> {
         if self.is_answered {
             return;
         }
-        let mut state = locked(&self.delegations.state);
+        let mut state = self.delegations.state.lock();
         if !self.dirs.is_empty() {
             state.not_before = Some(Instant::now() + REQUEST_APPLIED_WITHIN);
         }
@@ -280,7 +280,7 @@ impl Namespace {
         loop {
             let settled = self.delegations.settled.notified();
             {
-                let mut state = locked(&self.delegations.state);
+                let mut state = self.delegations.state.lock();
                 if !dirs.iter().any(|dir| state.taking.contains(dir)) {
                     dirs.iter().for_each(|dir| state.changes(*dir).under_way += 1);
                     return Some(Entry { delegations: &self.delegations, dirs });
@@ -331,7 +331,7 @@ impl Namespace {
         // A rename within one directory is one change.
         dirs.dedup();
         let inode = request.inode();
-        let mut state = locked(&self.delegations.state);
+        let mut state = self.delegations.state.lock();
         let last = inode.and_then(|ino| state.last_of.get(&ino)).copied().unwrap_or_default();
         let upto = if dirs.is_empty() && !shows_more_than_names(request) { last } else { state.taken };
         // A request may change the directory in ways that the client cannot mirror. An unnamed file changes nothing
@@ -378,7 +378,7 @@ impl Namespace {
 
     /// Others need these directories.
     pub(crate) fn want_delegations(&self, dirs: &[Ino]) {
-        let mut state = locked(&self.delegations.state);
+        let mut state = self.delegations.state.lock();
         self.leave_delegations(&mut state, dirs, true);
         for dir in dirs {
             if !state.giving.contains_key(dir) {
@@ -392,7 +392,7 @@ impl Namespace {
 
     /// Releases all delegations, including those being granted, and acquires none for a while.
     pub(crate) fn give_all_delegations(&self) {
-        let mut state = locked(&self.delegations.state);
+        let mut state = self.delegations.state.lock();
         state.not_before = state.not_before.max(Some(Instant::now() + SHARED));
         drop(state);
         self.release_delegations();
@@ -400,7 +400,7 @@ impl Namespace {
 
     /// Releases all delegations, including those being granted.
     pub(crate) fn release_delegations(&self) {
-        let mut state = locked(&self.delegations.state);
+        let mut state = self.delegations.state.lock();
         let taking: Vec<Ino> = state.taking.iter().copied().collect();
         taking.into_iter().for_each(|dir| state.give(dir, false));
         let roots: Vec<Ino> = state.roots.keys().copied().collect();
@@ -423,10 +423,10 @@ impl Namespace {
                 // The namespace was rolled back. It may have forgotten these delegations, and the entries that were
                 // flushed since.
                 self.give_all_delegations();
-                locked(&self.delegations.state).numbers.clear();
+                self.delegations.state.lock().numbers.clear();
             }
             let tasks = {
-                let mut state = locked(&self.delegations.state);
+                let mut state = self.delegations.state.lock();
                 let is_crowded = state.trees.count() > MOST;
                 let is_idle = |root: &Root| is_crowded || root.used.elapsed() > IDLE;
                 let idle: Vec<Ino> =
@@ -444,7 +444,7 @@ impl Namespace {
         for task in tasks {
             let shared = self.clone();
             match task {
-                Task::Take(dir, Purpose::Removal) if self.takes_batches() => removed.push(dir),
+                Task::Take(dir, Purpose::Removal) if self.leases.are_wanted() => removed.push(dir),
                 Task::Take(dir, purpose) => {
                     self.rpc.runtime.spawn(async move { shared.take_delegation(dir, purpose).await });
                 }

@@ -15,7 +15,6 @@ use wire::timing::LEASE;
 use super::super::{Cover, Listed, guards};
 use super::{Namespace, State, When};
 use crate::error::Error;
-use crate::locked;
 use crate::metrics::add;
 use crate::stuck::waiting_for;
 use crate::timing::DELEGATION_USED_UNHEARD_FOR;
@@ -33,7 +32,7 @@ impl Namespace {
         {
             return None;
         }
-        let mut state = locked(&self.delegations.state);
+        let mut state = self.delegations.state.lock();
         if state.session != self.rpc.session.id() {
             return None;
         }
@@ -112,7 +111,7 @@ impl Namespace {
             self.until_heard().await;
         }
         let upto = {
-            let state = locked(&self.delegations.state);
+            let state = self.delegations.state.lock();
             if state.untold() < MAX_UNFLUSHED_STEPS {
                 return;
             }
@@ -362,7 +361,7 @@ impl Namespace {
         if !self.delegations.is_wanted.load(Ordering::Relaxed) || self.rpc.is_stopping() {
             return false;
         }
-        let mut state = locked(&self.delegations.state);
+        let mut state = self.delegations.state.lock();
         let Some(last) = state.last_of.get(&ino).copied() else {
             drop(state);
             let closed = self.in_delegation(ino, |state, when| {
@@ -463,7 +462,8 @@ impl State {
 
     /// The changes of the last queued step together with `newer` ones, if one step can make both.
     fn merge_with_last(&self, ino: Ino, newer: &AttrChanges) -> Option<AttrChanges> {
-        let last = self.steps.back().filter(|step| step.session == self.session)?;
+        let last =
+            self.steps.back().filter(|step| step.session == self.session && self.sealed < self.taken)?;
         let DelegatedOp::SetAttr { ino: same, changes: older } = last.op else { return None };
         let needs_its_time =
             [older.atime, older.mtime, newer.atime, newer.mtime].contains(&Some(SetTime::Now));

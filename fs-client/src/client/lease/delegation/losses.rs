@@ -6,14 +6,12 @@
 //!    earlier metadata operations (`a_name_that_is_lost_is_told_once`).
 
 use std::collections::HashMap;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use wire::id::Ino;
 use wire::meta::MAX_UNFLUSHED_STEPS;
-
-use crate::locked;
 
 /// At least this many recent losses are remembered with their inodes, and at most twice as many.
 const REMEMBERED: u64 = 4 * MAX_UNFLUSHED_STEPS as u64;
@@ -57,7 +55,7 @@ pub(crate) struct Losses(Mutex<Lost>);
 impl Losses {
     /// A step is lost that was about these.
     pub(super) fn note(&self, inodes: impl IntoIterator<Item = Ino>) {
-        let mut lost = locked(&self.0);
+        let mut lost = self.0.lock();
         lost.count += 1;
         let number = lost.count;
         lost.of.extend(inodes.into_iter().map(|ino| (ino, Loss { number, is_told: false })));
@@ -67,27 +65,32 @@ impl Losses {
     }
 
     pub(super) fn save(&self) -> Lost {
-        locked(&self.0).clone()
+        self.0.lock().clone()
     }
 
     pub(super) fn restore(&self, lost: Lost) {
-        *locked(&self.0) = lost;
+        *self.0.lock() = lost;
     }
 
     /// For a handle that is opened now.
     pub(crate) fn seen(&self) -> SeenLosses {
-        SeenLosses(AtomicU64::new(locked(&self.0).count))
+        SeenLosses(AtomicU64::new(self.0.lock().count))
+    }
+
+    /// Whether a step about an inode was lost after `seen`.
+    pub(super) fn concern(&self, ino: Ino, seen: &SeenLosses) -> bool {
+        self.0.lock().of.get(&ino).is_some_and(|loss| loss.number > seen.save())
     }
 
     /// The number of reported losses.
     pub(crate) fn told(&self) -> u64 {
-        locked(&self.0).told
+        self.0.lock().told
     }
 
     /// Whether an `fsync` must report a loss. `told` is the number of reported losses at its start, and `through` is
     /// its handle.
     pub(super) fn tell(&self, told: u64, through: Option<(Ino, &SeenLosses)>) -> bool {
-        let mut lost = locked(&self.0);
+        let mut lost = self.0.lock();
         lost.told = lost.count;
         let concerns = through.is_some_and(|(ino, seen)| {
             let seen = seen.0.swap(lost.count, Ordering::Relaxed);
@@ -121,6 +124,6 @@ mod tests {
     fn old_losses_are_forgotten() {
         let losses = Losses::default();
         (0..3 * REMEMBERED).for_each(|number| losses.note([Ino(number)]));
-        assert_eq!(locked(&losses.0).of.keys().min(), Some(&Ino(2 * REMEMBERED)));
+        assert_eq!(losses.0.lock().of.keys().min(), Some(&Ino(2 * REMEMBERED)));
     }
 }

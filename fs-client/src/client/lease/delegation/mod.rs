@@ -18,6 +18,7 @@
 //!
 //! Locks: the one here is taken before those of the table and of inodes.
 
+mod deposit;
 mod flush;
 mod grants;
 mod hold;
@@ -29,10 +30,11 @@ mod trees;
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use wire::id::{BootId, Ino, SessionId};
@@ -43,7 +45,6 @@ use wire::meta::{
 
 use super::Namespace;
 use crate::error::Error;
-use crate::locked;
 use hold::{Changes, Root, Task};
 use losses::Losses;
 pub(crate) use losses::SeenLosses;
@@ -60,8 +61,10 @@ struct State {
     roots: HashMap<Ino, Root>,
     /// The unflushed steps, in order.
     steps: VecDeque<DelegatedStep>,
-    /// The number of further steps that are being flushed now.
-    telling: usize,
+    /// The earlier steps that are being flushed now.
+    telling: Vec<DelegatedStep>,
+    /// The leader may have the steps up to this one, so no later operation is merged into them.
+    sealed: u64,
     /// How many steps there were in all.
     taken: u64,
     /// How many operations there were. One step can stand for several.
@@ -103,6 +106,8 @@ pub(crate) struct Delegations {
     pub(crate) losses: Losses,
     /// How many steps the namespace knows of.
     told: watch::Sender<u64>,
+    /// How many the leader has at least in its memory. Locked while a deposit is in flight.
+    deposited: tokio::sync::Mutex<u64>,
     /// There are some that it does not.
     untold: Notify,
     /// Notified when a caller waits for a flush.
@@ -122,6 +127,7 @@ impl Default for Delegations {
             state: Mutex::default(),
             losses: Losses::default(),
             told: watch::Sender::new(0),
+            deposited: tokio::sync::Mutex::default(),
             untold: Notify::new(),
             hurry: Notify::new(),
             task: Notify::new(),
@@ -143,7 +149,7 @@ impl State {
 
     /// How many steps the namespace may not know of.
     fn untold(&self) -> usize {
-        self.steps.len() + self.telling
+        self.steps.len() + self.telling.len()
     }
 
     /// The number that the next new inode would get.
@@ -191,7 +197,7 @@ impl Namespace {
         // A failover client needs its metadata operations to be durable at once.
         let is_patient = self.rpc.config.class == SessionClass::Standard;
         if is_patient && !self.delegations.is_wanted.swap(true, Ordering::Relaxed) {
-            locked(&self.delegations.state).session = self.rpc.session.id();
+            self.delegations.state.lock().session = self.rpc.session.id();
             self.rpc.run_until_stopped(self.clone().keep_delegations());
             self.rpc.run_until_stopped(self.clone().keep_telling_steps());
         }
@@ -204,13 +210,13 @@ impl Namespace {
 
     /// Whether an inode was made here, and no other machine can have found it yet.
     pub(crate) fn is_own(&self, ino: Ino) -> bool {
-        self.delegations.has_any.load(Ordering::Relaxed) && locked(&self.delegations.state).trees.is_own(ino)
+        self.delegations.has_any.load(Ordering::Relaxed) && self.delegations.state.lock().trees.is_own(ino)
     }
 
     /// Whether an inode was created under a delegation that the client still holds.
     pub(crate) fn is_new_here(&self, ino: Ino) -> bool {
         self.delegations.has_any.load(Ordering::Relaxed)
-            && locked(&self.delegations.state).trees.root_of(ino).is_some_and(|root| root != ino)
+            && self.delegations.state.lock().trees.root_of(ino).is_some_and(|root| root != ino)
     }
 
     /// Drops the read lease of an inode that delegated operations change. Their flush then needs no recall of it.
@@ -229,7 +235,7 @@ impl Namespace {
             FsReply::Delegations(dirs) => dirs.0.pages.iter_mut().map(|leased| &mut leased.page).collect(),
             _ => return,
         };
-        let state = locked(&self.delegations.state);
+        let state = self.delegations.state.lock();
         for DirEntry { ino, attr, .. } in pages.into_iter().flat_map(|page| &mut page.entries) {
             if state.trees.is_own(*ino) || state.last_of.contains_key(ino) || state.giving.contains_key(ino) {
                 *attr = None;
@@ -239,12 +245,12 @@ impl Namespace {
 
     /// How many steps the namespace may not know of.
     pub(crate) fn untold_steps(&self) -> usize {
-        locked(&self.delegations.state).untold()
+        self.delegations.state.lock().untold()
     }
 
     /// Drops all delegations, because a new session begins. Their steps are still flushed.
     pub(super) fn lose_delegations(&self, session: SessionId) {
-        let mut state = locked(&self.delegations.state);
+        let mut state = self.delegations.state.lock();
         state.session = session;
         state.trees = Trees::default();
         state.roots.clear();
@@ -264,7 +270,7 @@ impl Namespace {
         if !self.delegations.is_wanted.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let last = locked(&self.delegations.state).last_of.get(&ino).copied();
+        let last = self.delegations.state.lock().last_of.get(&ino).copied();
         match last {
             Some(last) => self.until_told_in_time(last).await,
             None => Ok(()),
@@ -278,7 +284,7 @@ impl Namespace {
             return true;
         }
         let found = reply.attr().map(|attr| attr.ino);
-        let state = locked(&self.delegations.state);
+        let state = self.delegations.state.lock();
         let is_doubtful = |ino: Ino| {
             state.giving.contains_key(&ino) || (state.last_of.contains_key(&ino) && !state.trees.is_own(ino))
         };
@@ -288,7 +294,7 @@ impl Namespace {
     /// Whether it does.
     pub(crate) fn is_known(&self, ino: Ino) -> bool {
         !self.delegations.is_wanted.load(Ordering::Relaxed)
-            || !locked(&self.delegations.state).last_of.contains_key(&ino)
+            || !self.delegations.state.lock().last_of.contains_key(&ino)
     }
 }
 

@@ -20,7 +20,6 @@ use super::super::guards;
 use super::grants::Purpose;
 use super::hold::MANY;
 use super::{Namespace, State};
-use crate::locked;
 
 /// Removals that are further apart belong to different runs.
 const MAX_PAUSE: Duration = Duration::from_millis(250);
@@ -87,7 +86,7 @@ impl std::fmt::Debug for OpenDir {
 
 impl Drop for OpenDir {
     fn drop(&mut self) {
-        let open = &mut locked(&self.0.delegations.state).removals.open;
+        let open = &mut self.0.delegations.state.lock().removals.open;
         if let Some(handles) = open.remove(&self.1).filter(|handles| *handles > 1) {
             open.insert(self.1, handles - 1);
         }
@@ -164,7 +163,7 @@ impl State {
 impl Namespace {
     /// Counts a handle of a directory until the result is dropped.
     pub(crate) fn open_dir(self: &Arc<Self>, dir: Ino) -> OpenDir {
-        let mut state = locked(&self.delegations.state);
+        let mut state = self.delegations.state.lock();
         *state.removals.open.entry(dir).or_default() += 1;
         self.request_ahead(&mut state, dir);
         OpenDir(self.clone(), dir)
@@ -175,7 +174,7 @@ impl Namespace {
         if !self.delegations.is_wanted.load(Ordering::Relaxed) || guards::is_guarded() {
             return;
         }
-        let mut state = locked(&self.delegations.state);
+        let mut state = self.delegations.state.lock();
         let length = state.removals.run_length();
         if length == 0 {
             state.removals.removed_dirs = 0;
@@ -195,7 +194,7 @@ impl Namespace {
         }
         self.until_taken(parent).await;
         let subdir = {
-            let mut state = locked(&self.delegations.state);
+            let mut state = self.delegations.state.lock();
             let child = state.trees.look_up(parent, name).flatten();
             let Some(subdir) = child.filter(|child| child.kind == FileKind::Directory) else { return };
             let is_old = state.trees.root_of(subdir.ino) != Some(parent);
@@ -224,7 +223,7 @@ impl Namespace {
 
     /// Continues below the delegations that have just arrived.
     pub(super) fn after_taking(&self) {
-        let mut state = locked(&self.delegations.state);
+        let mut state = self.delegations.state.lock();
         if state.removals.run_length() > 0 {
             state.request_below();
         }
@@ -238,7 +237,7 @@ impl Namespace {
         let mut has_waited = false;
         loop {
             let settled = self.delegations.settled.notified();
-            if !locked(&self.delegations.state).taking.contains(&dir) {
+            if !self.delegations.state.lock().taking.contains(&dir) {
                 return has_waited;
             }
             has_waited = true;

@@ -10,7 +10,6 @@ use wire::meta::ReservedInodes;
 
 use super::losses::Lost;
 use super::{Delegations, State};
-use crate::locked;
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -26,7 +25,7 @@ pub(crate) struct SavedDelegations {
 impl Delegations {
     /// Whether the client has no delegation and no unflushed step.
     pub(crate) fn are_released(&self) -> bool {
-        let state = locked(&self.state);
+        let state = self.state.lock();
         state.roots.is_empty() && state.taking.is_empty() && state.giving.is_empty() && state.untold() == 0
     }
 
@@ -38,6 +37,7 @@ impl Delegations {
             is_wanted: _,
             has_any: _,
             told: _,
+            deposited: _,
             untold: _,
             hurry: _,
             task: _,
@@ -53,6 +53,7 @@ impl Delegations {
             roots: _,
             steps: _,
             telling: _,
+            sealed: _,
             taken: _,
             operations: _,
             last_of: _,
@@ -65,7 +66,7 @@ impl Delegations {
             // Predictions.
             changing: _,
             removals: _,
-        } = &*locked(state);
+        } = &*state.lock();
         SavedDelegations {
             numbers: numbers.iter().map(|batch| (batch.first, batch.count)).collect(),
             numbers_of: *numbers_of,
@@ -76,7 +77,7 @@ impl Delegations {
 
     pub(crate) fn restore(&self, SavedDelegations { numbers, numbers_of, pause, losses }: SavedDelegations) {
         self.losses.restore(losses);
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         state.numbers = numbers.into_iter().map(|(first, count)| ReservedInodes { first, count }).collect();
         state.numbers_of = numbers_of;
         state.not_before = Some(Instant::now() + pause);

@@ -141,7 +141,8 @@ impl Trees {
     /// are current.
     pub(super) fn learn(&mut self, attr: &Attr, asked: u64) -> bool {
         let Some(own) = self.inodes.get_mut(&attr.ino) else { return true };
-        let is_new = own.changed <= asked && own.attr.as_ref().is_none_or(|known| known.ctime <= attr.ctime);
+        let is_new = own.changed <= asked
+            && own.attr.as_ref().is_none_or(|known| known.change_id() <= attr.change_id());
         if is_new {
             own.attr = Some(attr.clone());
         }
@@ -219,6 +220,7 @@ impl Trees {
             data: Default::default(),
             known_holes: Default::default(),
             written: Default::default(),
+            changes: Default::default(),
         };
         self.modify(parent, when, (1, is_dir.into()));
         if is_dir {

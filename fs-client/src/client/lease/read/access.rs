@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use wire::id::{CallSeq, Ino, SessionId};
 use wire::meta::{
     Attr, FileVersions, FsReply, FsRequest, LeasePayload, MetaCall, MetaReply, MetaRequest, Name,
@@ -51,7 +51,7 @@ impl Namespace {
                 .map(|attr| self.attr_here(attr.ino).unwrap_or(attr)),
         };
         // The count only steers the size of pages, so no lookup waits for it.
-        if let Ok(mut scans) = self.leases.scans.try_lock() {
+        if let Some(mut scans) = self.leases.scans.try_lock() {
             scans.hit(parent);
         }
         Some(known)
@@ -113,6 +113,20 @@ impl Namespace {
         found
     }
 
+    /// Identifies the leases, if they are valid. No inode under them has changed without a recall.
+    pub(crate) fn lease_generation(&self) -> Option<(u64, u64)> {
+        let state = self.leases.read();
+        state.is_valid().then_some(state.row)
+    }
+
+    /// Tries to resume the read leases, and identifies them if they are valid then.
+    pub(crate) async fn resume_leases(&self) -> Option<(u64, u64)> {
+        if self.lease_generation().is_none() {
+            self.renew_leases().await;
+        }
+        self.lease_generation()
+    }
+
     async fn renew_leases(&self) {
         let asked_at = Instant::now();
         let call = await_recall(self.rpc.session.id(), (0, 0), 0);
@@ -151,6 +165,12 @@ impl Namespace {
             {
                 self.leases.recall(&inodes, &entries.0);
                 self.until_taken_back().await;
+                // A writer learns from the leader whether it has to refresh mappings here.
+                if self.notices.is_any_open(&inodes)
+                    && !matches!(timeout(LEASE, self.send_opens()).await, Ok(Ok(())))
+                {
+                    tracing::debug!("could not report the open files before their recall");
+                }
                 (last, is_unacknowledged) = ((session, reign, number), !inodes.is_empty());
                 if !is_unacknowledged {
                     poll.was_quiet(wait);

@@ -4,14 +4,14 @@
 //!    therefore misses no change (`tests`: `another_mount_sees_every_change_of_what_it_has_lent`).
 //! 2. No borrower makes a system call while the cache is locked.
 
-use std::sync::{Arc, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::RwLock;
 use tokio::time::Instant;
 use wire::id::Ino;
 use wire::meta::{Attr, ChangedEntries, DelegatedOp, FsRequest, Name, Timestamp};
 use wire::timing::LEASE;
-use wire::version::NAMED_RECALLS;
 
 use super::super::Namespace;
 use super::Leases;
@@ -27,6 +27,9 @@ pub(crate) trait Borrower: Send + Sync {
 
     /// The owner, group and mode of an inode may change unnoticed.
     fn uncover(&self, ino: Ino);
+
+    /// The write lease of a file has ended. It is called under the lock of the inode's state.
+    fn disown(&self, ino: Ino);
 
     /// Another client has changed an inode, or is about to.
     fn recalled(&self, ino: Ino);
@@ -56,7 +59,7 @@ pub(super) struct Borrowers(RwLock<Vec<Weak<dyn Borrower>>>);
 
 impl Borrowers {
     fn each(&self, mut notify: impl FnMut(&dyn Borrower)) {
-        let all = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let all = self.0.read();
         all.iter().filter_map(Weak::upgrade).for_each(|borrower| notify(&*borrower));
     }
 }
@@ -149,6 +152,11 @@ impl Leases {
         });
     }
 
+    /// See [`Borrower::disown`].
+    pub(crate) fn disown(&self, ino: Ino) {
+        self.borrowers.each(|borrower| borrower.disown(ino));
+    }
+
     pub(super) fn take_back_all(&self) {
         self.borrowers.each(|borrower| borrower.forget_all());
     }
@@ -158,7 +166,7 @@ impl Namespace {
     /// Registers a borrower.
     pub(crate) fn lend_to(&self, borrower: &Arc<impl Borrower + 'static>) {
         let borrower = Arc::downgrade(borrower);
-        self.leases.borrowers.0.write().unwrap_or_else(PoisonError::into_inner).push(borrower);
+        self.leases.borrowers.0.write().push(borrower);
     }
 
     /// Offers attributes to a [`Borrower`], with the end of their lease, if they are the cached ones. Returns whether
@@ -181,10 +189,6 @@ impl Namespace {
         ino: Option<Ino>,
         mut takes: impl FnMut(Cover) -> bool,
     ) -> bool {
-        // An older leader does not say which entries have changed.
-        if self.rpc.map().version() < NAMED_RECALLS {
-            return false;
-        }
         let is_lent = self.lend_entry_here((dir, name), ino, &mut takes).unwrap_or_else(|| {
             let state = self.leases.read();
             state.known(dir).filter(|_| state.entry(dir, name) == Some(ino)).is_some_and(|known| {

@@ -14,13 +14,12 @@ use wire::meta::{
     ReadLeaseGrant, Timestamp,
 };
 use wire::status::Status;
-use wire::version::{Added, DIRECTORY_BATCHES};
+use wire::version::Added;
 
 use super::super::Namespace;
 use super::State;
 use crate::client::rpc::{SnapshotDir, is_virtual};
 use crate::error::Error;
-use crate::locked;
 
 /// The entries of a first page that comes with their attributes. Attributes cost the leader ten times as much as names,
 /// so a directory that is known to be larger gets none.
@@ -162,7 +161,7 @@ impl Namespace {
         if is_virtual(dir) {
             return Box::pin(self.list_virtual(dir, after)).await;
         }
-        let is_walk = after == DirCookie(0) && locked(&self.leases.walks).enter(dir);
+        let is_walk = after == DirCookie(0) && self.leases.walks.lock().enter(dir);
         let cached = || self.leases.read().known(dir)?.listing.as_ref()?.page(after);
         if let Some(listed) = self.list_here(dir, after).or_else(|| self.used(cached())) {
             return Ok(listed);
@@ -180,7 +179,7 @@ impl Namespace {
         let with_attrs = after == DirCookie(0) && self.caches_entries_of(dir) && is_small();
         let max = if with_attrs { FIRST_PAGE } else { LATER_PAGE };
         let page = self.fetch_page(List { dir, start: PageStart::After(after), max, with_attrs }).await?;
-        locked(&self.leases.walks).add(subdirs(&page));
+        self.leases.walks.lock().add(subdirs(&page));
         Ok(Listed::of(&page))
     }
 
@@ -202,13 +201,12 @@ impl Namespace {
     async fn list_with_next_dirs(&self, dir: Ino) -> Option<Listed> {
         // The namespace has the present state of a directory, unless this client changes it under a delegation.
         let is_current = |dir| !self.is_own(dir) && self.is_known(dir);
-        if self.rpc.map().version() < DIRECTORY_BATCHES || !self.leases.read().is_valid() || !is_current(dir)
-        {
+        if !self.leases.read().is_valid() || !is_current(dir) {
             return None;
         }
         let is_cached =
             |dir| self.leases.read().inodes.get(&dir).is_some_and(|known| known.listing.is_some());
-        let mut dirs = locked(&self.leases.walks).next(|dir| !is_cached(dir) && is_current(dir));
+        let mut dirs = self.leases.walks.lock().next(|dir| !is_cached(dir) && is_current(dir));
         if dirs.is_empty() {
             return None;
         }
@@ -221,7 +219,7 @@ impl Namespace {
                     return None;
                 }
             };
-        locked(&self.leases.walks).add(pages.iter().flat_map(|leased| subdirs(&leased.page)));
+        self.leases.walks.lock().add(pages.iter().flat_map(|leased| subdirs(&leased.page)));
         pages.first().filter(|leased| leased.page.dir.ino == dir).map(|leased| Listed::of(&leased.page))
     }
 
@@ -229,7 +227,7 @@ impl Namespace {
     /// it asked for them.
     pub(crate) async fn look_ahead(&self, dir: Ino, name: &Name) -> Result<bool, Error> {
         let entries = self.last_size(dir);
-        let wanted = self.caches_entries_of(dir).then(|| locked(&self.leases.scans).missed(dir, entries));
+        let wanted = self.caches_entries_of(dir).then(|| self.leases.scans.lock().missed(dir, entries));
         let Some(max) = wanted.flatten() else { return Ok(false) };
         let list = List { dir, start: PageStart::Near(name.clone()), max, with_attrs: true };
         let fetched = match self.fetch_page(list).await {
@@ -238,7 +236,7 @@ impl Namespace {
             Err(Error::Refused { status: Status::Denied, .. }) => 0,
             Err(error) => return Err(error),
         };
-        locked(&self.leases.scans).fetched(dir, fetched);
+        self.leases.scans.lock().fetched(dir, fetched);
         Ok(true)
     }
 

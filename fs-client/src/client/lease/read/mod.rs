@@ -27,17 +27,17 @@ mod walks;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use wire::id::Ino;
 use wire::meta::volume::SNAPSHOTS_NAME;
 use wire::meta::{
-    Attr, FileKind, FileVersions, FsReply, FsRequest, LeasePayload, LeaseRequest, Name, ReadLeaseGrant,
-    ReadLeaseRequest, TRASH_NAME, Timestamp,
+    Attr, ChangeId, FileKind, FileVersions, FsReply, FsRequest, LeasePayload, LeaseRequest, Name,
+    ReadLeaseGrant, ReadLeaseRequest, TRASH_NAME,
 };
 use wire::timing::{LEASE, LEASE_AT_LEADER, LEASE_RESUMABLE, REQUEST_APPLIED_WITHIN};
 
@@ -103,7 +103,7 @@ impl Known {
 #[derive(Debug, Clone, Copy)]
 struct AskedUnder {
     ino: Ino,
-    ctime: Timestamp,
+    change_id: ChangeId,
     forgets: u64,
 }
 
@@ -173,7 +173,7 @@ impl State {
         let before = self.inodes.remove(&attr.ino);
         self.count -= before.as_deref().map_or(0, Known::weight);
         let (xattrs, absent, listing, position) = before
-            .filter(|known| known.attr.ctime == attr.ctime)
+            .filter(|known| known.attr.change_id() == attr.change_id())
             .map(|known| (known.xattrs, known.absent, known.listing, known.position))
             .unwrap_or_default();
         let kept = self.replies;
@@ -246,14 +246,18 @@ impl State {
     }
 
     fn asked_under(&self, ino: Ino) -> Option<AskedUnder> {
-        self.inodes.get(&ino).map(|known| AskedUnder { ino, ctime: known.attr.ctime, forgets: self.forgets })
+        self.inodes.get(&ino).map(|known| AskedUnder {
+            ino,
+            change_id: known.attr.change_id(),
+            forgets: self.forgets,
+        })
     }
 
     /// Adds a reply to a cached inode, unless the inode has changed since the request.
     fn add_under(&mut self, asked: AskedUnder, add: impl FnOnce(&mut Known)) {
         if self.may_keep(asked.ino, asked.forgets, 0)
             && let Some(known) =
-                self.inodes.get_mut(&asked.ino).filter(|known| known.attr.ctime == asked.ctime)
+                self.inodes.get_mut(&asked.ino).filter(|known| known.attr.change_id() == asked.change_id)
         {
             let before = known.weight();
             add(known);
@@ -320,11 +324,11 @@ pub(super) struct Asking<'a> {
 
 impl Leases {
     fn read(&self) -> RwLockReadGuard<'_, State> {
-        self.state.read().unwrap_or_else(PoisonError::into_inner)
+        self.state.read()
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, State> {
-        self.state.write().unwrap_or_else(PoisonError::into_inner)
+        self.state.write()
     }
 
     /// Whether the client asks for read leases.
@@ -361,7 +365,9 @@ impl Leases {
             F::SetAttr { ino, .. } | F::SetXattr { ino, .. } | F::RemoveXattr { ino, .. } => {
                 vec![known(ino)?]
             }
-            F::Lease(LeaseRequest::RecallTree(_) | LeaseRequest::Layers(_)) => return None,
+            F::Lease(LeaseRequest::RecallTree(_) | LeaseRequest::Layers(_) | LeaseRequest::DropPages(_)) => {
+                return None;
+            }
             F::Lease(request) => vec![known(&request.inode()?)?],
             _ => return None,
         };

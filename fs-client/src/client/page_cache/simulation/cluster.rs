@@ -1,8 +1,9 @@
 //! One file in the cluster, and this client's lease and stored state of it.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use wire::id::DataVersion;
@@ -16,7 +17,6 @@ use crate::client::lease::blank_attr;
 use crate::client::page_cache::POLL_PERIOD;
 use crate::client::page_cache::source::Source;
 use crate::error::Error;
-use crate::locked;
 
 /// A change of the file's content, in cells.
 #[derive(Debug, Clone, Copy)]
@@ -68,12 +68,12 @@ impl Cluster {
     }
 
     pub(super) fn size(&self) -> usize {
-        locked(&self.state).cells.len()
+        self.state.lock().cells.len()
     }
 
     /// The content, if a lease shows it.
     pub(super) fn leased(&self) -> Option<ContentToken> {
-        let state = locked(&self.state);
+        let state = self.state.lock();
         (state.lease != Lease::None).then_some(state.token)
     }
 
@@ -83,9 +83,9 @@ impl Cluster {
             return token;
         }
         self.schedule.before(Step::Network).await;
-        let token = locked(&self.state).token;
+        let token = self.state.lock().token;
         self.schedule.before(Step::Network).await;
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         // The leader does not lease an inode that it has just recalled.
         if state.lease == Lease::None && state.token == token && !self.schedule.one_in(3) {
             state.lease = Lease::Read;
@@ -96,7 +96,7 @@ impl Cluster {
     /// Stores the content after all changes that have returned.
     pub(super) async fn make_current(&self) -> ContentToken {
         let token = self.getattr().await;
-        self.learn(&mut locked(&self.state), token);
+        self.learn(&mut self.state.lock(), token);
         token
     }
 
@@ -112,15 +112,15 @@ impl Cluster {
 
     /// Returns whether the lease was one for writing.
     pub(super) fn end_lease(&self) -> bool {
-        std::mem::replace(&mut locked(&self.state).lease, Lease::None) == Lease::Write
+        std::mem::replace(&mut self.state.lock().lease, Lease::None) == Lease::Write
     }
 
     /// A change by this client, under a write lease.
     pub(super) async fn change(&self, change: ChangeId, edit: Edit) -> ContentToken {
-        if locked(&self.state).lease != Lease::Write || self.schedule.one_in(4) {
+        if self.state.lock().lease != Lease::Write || self.schedule.one_in(4) {
             self.schedule.before(Step::Network).await;
         }
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         let before = state.token;
         self.learn(&mut state, before);
         state.token.version.0 += u64::from(state.lease != Lease::Write);
@@ -132,13 +132,13 @@ impl Cluster {
 
     /// A change by another client, which has recalled the lease.
     pub(super) fn change_elsewhere(&self, change: ChangeId, edit: Edit) {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         state.token.version.0 += 1;
         self.apply(&mut state, change, edit);
     }
 
     fn apply(&self, state: &mut State, change: ChangeId, edit: Edit) -> ContentToken {
-        let mut judge = locked(&self.judge);
+        let mut judge = self.judge.lock();
         let old_size = state.cells.len();
         let written = match edit {
             Edit::Write { offset, len } => offset..offset + len,
@@ -162,7 +162,7 @@ impl Cluster {
 
     /// The bytes of the present content, which the client stores first.
     fn bytes(&self, offset: u64, len: usize) -> Bytes {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         let token = state.token;
         self.learn(&mut state, token);
         let cells = state.cells.iter().skip(to_cells(offset)).take(to_cells(len as u64));
@@ -170,7 +170,7 @@ impl Cluster {
     }
 
     fn with_content(&self, token: ContentToken) -> (Attr, Content) {
-        let is_stored = locked(&self.state).stored.version == token.version;
+        let is_stored = self.state.lock().stored.version == token.version;
         let foreign_writes = is_stored.then(|| self.inode.state().foreign_writes);
         (attr_of(token), Content { token, others_write: false, foreign_writes })
     }

@@ -2,9 +2,10 @@
 
 use std::io;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex};
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use wire::meta::Timestamp;
 
@@ -14,7 +15,6 @@ use super::mount::{Asker, AttrReply, Mount, Path};
 use super::pages::{ALL_CELLS, Pages};
 use super::schedule::{Schedule, Step};
 use super::{INO, PAGE_CELLS, to_cells};
-use crate::locked;
 
 #[derive(Debug, Default)]
 pub(super) struct Attributes {
@@ -60,7 +60,7 @@ impl Linux {
     }
 
     pub(super) fn size(&self) -> usize {
-        locked(&self.attributes).size
+        self.attributes.lock().size
     }
 
     pub(super) async fn invalidate(&self, cells: Range<usize>) {
@@ -76,26 +76,26 @@ impl Linux {
 
     /// Requests the attributes, unless a program asks and they are lent. Returns the size that the caller gets.
     pub(super) async fn getattr(&self, asker: Asker) -> io::Result<usize> {
-        let is_lent = locked(&self.attributes).valid_until.is_some_and(|until| Instant::now() < until);
+        let is_lent = self.attributes.lock().valid_until.is_some_and(|until| Instant::now() < until);
         if is_lent && matches!(asker, Asker::Read | Asker::Stat) {
             self.schedule().note("used a loan", asker);
             return Ok(self.size());
         }
-        let version = locked(&self.attributes).version;
+        let version = self.attributes.lock().version;
         self.schedule().before(Step::Request).await;
         let reply = self.mount.getattr(asker).await.map_err(io::Error::other)?;
         let size = to_cells(reply.attr.size);
         let is_open = self.mount.cache.get(INO).is_some();
         self.schedule().note("replied with size", format_args!("{size} to {asker:?}"));
         self.schedule().before(Step::ApplyAttributes).await;
-        if !locked(&self.attributes).accepts(version) {
+        if !self.attributes.lock().accepts(version) {
             self.schedule().note("ignored size", size);
             return Ok(size);
         }
         self.schedule().note("took size", size);
         let old_size = self.size();
-        let old_mtime = locked(&self.attributes).mtime;
-        locked(&self.attributes).take(&reply);
+        let old_mtime = self.attributes.lock().mtime;
+        self.attributes.lock().take(&reply);
         // The thread holds no lock here, and other calls already use the new size.
         if size < old_size && is_open && asker != Asker::UnawaitedProbe {
             let step = if asker == Asker::Probe { Step::ClearPages } else { Step::ClearPagesInProgram };
@@ -115,28 +115,26 @@ impl Linux {
         let truncates = size.is_some();
         if truncates {
             self.request(self.mount.get_capabilities()).await;
-            locked(&self.attributes).is_size_unstable = true;
+            self.attributes.lock().is_size_unstable = true;
         }
         self.schedule().before(Step::Request).await;
         let reply = self.mount.setattr(change, size).await;
-        self.schedule().before(Step::ApplyChange).await;
+        // A correction waits only a limited time for a `chmod` (`docs/limits.md`, "After a stall or a suspend").
+        self.schedule().before(if truncates { Step::ApplyChange } else { Step::WakeReader }).await;
         let old_size = self.size();
-        // Assumes that no `chmod` lowers the size after another machine has extended the file. The kernel would do that,
-        // and a read would end early (`docs/limits.md`, "What Linux does not tell the mount").
-        if !truncates && to_cells(reply.attr.size) < old_size.min(self.cluster.size()) {
-            return locked(&self.attributes).void();
-        }
-        locked(&self.attributes).take(&reply);
+        self.attributes.lock().take(&reply);
         let size = self.size();
         self.schedule().note("set size", size);
         if size < old_size && truncates {
             self.schedule().before(Step::ClearPages).await;
+        }
+        if size < old_size || (size != old_size && !truncates) {
             self.pages.clear(self.schedule(), size..usize::MAX).await;
         }
         if size != old_size {
             self.invalidate(ALL_CELLS).await;
         }
-        locked(&self.attributes).is_size_unstable = false;
+        self.attributes.lock().is_size_unstable = false;
     }
 
     /// A write through the pages.
@@ -144,14 +142,14 @@ impl Linux {
         let _lock = self.inode_lock.lock().await;
         self.request(self.mount.get_capabilities()).await;
         let extends = self.size() < cells.end;
-        locked(&self.attributes).is_size_unstable = extends;
-        locked(&self.cluster.judge).copied(change, cells.clone());
+        self.attributes.lock().is_size_unstable = extends;
+        self.cluster.judge.lock().copied(change, cells.clone());
         let mut part = cells.start..cells.start;
         while part.end < cells.end {
             let last = self.pages.lock_or_add(part.end / PAGE_CELLS).await;
             self.schedule().note("copied into page", last.page.index);
             let is_whole = last.page.fill(&cells, change);
-            locked(&last.page.data).is_up_to_date |= is_whole;
+            last.page.data.lock().is_up_to_date |= is_whole;
             part.end = last.page.cells().end.min(cells.end);
             // A page that lacks its other cells ends the request, and stays locked until the reply.
             let kept = Some(last).filter(|last| !last.page.is_up_to_date());
@@ -178,7 +176,7 @@ impl Linux {
 
     async fn end_write(&self, end: usize) {
         self.schedule().before(Step::ApplyChange).await;
-        let mut attributes = locked(&self.attributes);
+        let mut attributes = self.attributes.lock();
         attributes.void();
         attributes.size = attributes.size.max(end);
         attributes.is_size_unstable = false;

@@ -35,7 +35,6 @@ use wire::meta::{Attr, Timestamp};
 
 use super::{PageCache, SIZE_SLOTS, page_bytes};
 use crate::client::file::{Content, ContentToken};
-use crate::locked;
 use cluster::Cluster;
 use kernel::Linux;
 use mount::Mount;
@@ -80,11 +79,11 @@ async fn simulate(seed: u64, trace: Trace) -> Outcome {
     tokio::spawn(linux.mount.cache.clone().keep_leases());
     match tokio::time::timeout(RUN_ENDS_WITHIN, schedule.join()).await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => locked(&cluster.judge).fail(error.to_string()),
-        Err(_) => locked(&cluster.judge).fail("a call hangs".to_owned()),
+        Ok(Err(error)) => cluster.judge.lock().fail(error.to_string()),
+        Err(_) => cluster.judge.lock().fail("a call hangs".to_owned()),
     }
-    let violation = locked(&cluster.judge).violation.take();
-    Outcome { trace: std::mem::take(&mut locked(&schedule.trace)), violation }
+    let violation = cluster.judge.lock().violation.take();
+    Outcome { trace: std::mem::take(&mut schedule.trace.lock()), violation }
 }
 
 fn run(seed: u64, trace: Trace) -> Outcome {
@@ -148,5 +147,5 @@ async fn a_closed_file_keeps_its_pages_until_its_size_changes_or_the_kernel_forg
     assert!(!is_read_from_pages());
     assert!(is_read_from_pages());
     cache.forget(INO);
-    assert!(locked(&cache.table).closed.is_empty());
+    assert!(cache.table.lock().closed.is_empty());
 }

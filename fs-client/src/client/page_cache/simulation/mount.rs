@@ -168,10 +168,7 @@ impl Mount {
             None => self.cluster.getattr().await,
         });
         self.take_back();
-        if let Some(change) = self.cache.show_unchecked(&attr, size.is_some()) {
-            change.ready().await;
-        }
-        AttrReply { attr, valid_until: None }
+        AttrReply { attr: self.cache.show_unchecked(attr, size.is_some()).await, valid_until: None }
     }
 
     /// The request of one of the mount's own threads, which has the inode's lock.

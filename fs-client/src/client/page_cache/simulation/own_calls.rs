@@ -16,7 +16,6 @@ use super::mount::Asker;
 use super::schedule::Step;
 use super::{to_bytes, to_cells};
 use crate::client::page_cache::{Blocking, Kernel, POLL_PERIOD, Probe};
-use crate::locked;
 
 #[derive(Debug)]
 pub(super) struct OwnCalls(pub(super) Weak<Linux>);
@@ -32,7 +31,7 @@ impl Linux {
     async fn forget_pages(&self, range: Range<u64>, is_blocked: &AtomicBool) {
         let cells = to_cells(range.start)..to_cells(range.end);
         self.schedule().note("notified", &cells);
-        locked(&self.attributes).void();
+        self.attributes.lock().void();
         self.pages.invalidate(self.schedule(), cells, is_blocked).await;
     }
 
@@ -46,7 +45,7 @@ impl Linux {
 
 impl Kernel for OwnCalls {
     fn void_replies(&self, _: Ino) {
-        locked(&self.linux().attributes).void();
+        self.linux().attributes.lock().void();
     }
 
     fn drop_pages(&self, _: Ino, range: Range<u64>) -> Blocking<'_, ()> {

@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 
+use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
 use super::PAGE_CELLS;
 use super::judge::CLEARED;
 use super::schedule::{Schedule, Step};
-use crate::locked;
 
 pub(super) const ALL_CELLS: Range<usize> = 0..usize::MAX;
 
@@ -34,12 +34,12 @@ impl Page {
     }
 
     pub(super) fn is_up_to_date(&self) -> bool {
-        locked(&self.data).is_up_to_date
+        self.data.lock().is_up_to_date
     }
 
     /// Sets those of these cells that the page has. Returns whether that was the whole page.
     pub(super) fn fill(&self, cells: &Range<usize>, value: u8) -> bool {
-        let mut data = locked(&self.data);
+        let mut data = self.data.lock();
         self.cells()
             .filter(|cell| cells.contains(cell))
             .for_each(|cell| data.cells[cell % PAGE_CELLS] = value);
@@ -58,13 +58,13 @@ pub(super) struct Pages(Mutex<BTreeMap<usize, Arc<Page>>>);
 
 impl Pages {
     pub(super) fn get(&self, index: usize) -> Option<Arc<Page>> {
-        locked(&self.0).get(&index).cloned()
+        self.0.lock().get(&index).cloned()
     }
 
     /// Adds a locked page, unless the cache has one.
     pub(super) fn add(&self, index: usize) -> Option<LockedPage> {
         let page = Arc::new(Page { index, data: Mutex::default(), lock: Arc::default() });
-        locked(&self.0).entry(index).or_insert(page.clone());
+        self.0.lock().entry(index).or_insert(page.clone());
         self.try_lock(&page)
     }
 
@@ -98,7 +98,7 @@ impl Pages {
     /// The first page that overlaps these cells.
     fn first_in(&self, cells: Range<usize>) -> Option<Arc<Page>> {
         let overlaps = |page: &&Arc<Page>| page.cells().any(|cell| cells.contains(&cell));
-        locked(&self.0).values().find(overlaps).cloned()
+        self.0.lock().values().find(overlaps).cloned()
     }
 
     /// Drops the pages that overlap these cells. `is_blocked` shows when it waits for a locked one.
@@ -113,7 +113,7 @@ impl Pages {
             is_blocked.store(true, Ordering::Relaxed);
             if let Some(_locked) = self.lock(&page).await {
                 schedule.note("dropped page", page.index);
-                locked(&self.0).remove(&page.index);
+                self.0.lock().remove(&page.index);
             }
             is_blocked.store(false, Ordering::Relaxed);
             cells.start = page.cells().end;
@@ -125,8 +125,8 @@ impl Pages {
 
     /// Drops the pages that lie within these cells, and clears the cells in the other pages.
     ///
-    /// The model clears pages only after a truncation, and after a reply that has lowered the size of an open file. The
-    /// kernel also does so after a larger size, a `chmod`, a reply about a closed file and the fetch for a short `READ`,
+    /// The model clears pages only after a truncation or a `chmod`, and after a reply that has lowered the size of an open
+    /// file. The kernel also does so after a larger size, a reply about a closed file and the fetch for a short `READ`,
     /// and before a write past its size. The mount cannot wait for those steps. The model assumes that they clear no
     /// data that a reader then sees (`docs/limits.md`, "What Linux does not tell the mount").
     pub(super) async fn clear(&self, schedule: &Schedule, mut cells: Range<usize>) {
@@ -134,7 +134,7 @@ impl Pages {
             let Some(_locked) = self.lock(&page).await else { continue };
             schedule.note("cleared page", format_args!("{} from cell {}", page.index, cells.start));
             if page.cells().all(|cell| cells.contains(&cell)) {
-                locked(&self.0).remove(&page.index);
+                self.0.lock().remove(&page.index);
             } else {
                 page.fill(&cells, CLEARED);
             }

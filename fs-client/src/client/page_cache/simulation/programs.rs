@@ -11,7 +11,6 @@ use super::mount::Asker;
 use super::pages::ALL_CELLS;
 use super::reading::OpenFile;
 use super::schedule::Step;
-use crate::locked;
 
 /// Offsets and new sizes lie below this.
 const FILE_CELLS: usize = 3 * PAGE_CELLS;
@@ -56,9 +55,9 @@ impl Program {
             }
             linux.schedule().note("called", self);
             if let Err(error) = self.call(&linux, open.as_ref()).await {
-                locked(&linux.cluster.judge).fail(format!("a call of the {self:?} failed: {error}"));
+                linux.cluster.judge.lock().fail(format!("a call of the {self:?} failed: {error}"));
             }
-            if let Some(violation) = &locked(&linux.cluster.judge).violation {
+            if let Some(violation) = &linux.cluster.judge.lock().violation {
                 return linux.schedule().note("stopped, because", violation);
             }
             if let Some(file) = open.take_if(|_| call == CALLS || linux.schedule().one_in(4)) {
@@ -81,7 +80,7 @@ impl Program {
             Program::Elsewhere => Machine::Other,
             _ => Machine::This,
         };
-        let change = locked(&linux.cluster.judge).begin_change(machine);
+        let change = linux.cluster.judge.lock().begin_change(machine);
         match self {
             Program::Writer => linux.write(change, offset..offset + len).await,
             Program::DirectWriter => linux.write_direct(change, Some(offset), len).await,
@@ -92,7 +91,7 @@ impl Program {
             _ if choice < 4 => linux.change_elsewhere(change, Edit::Append { len }).await,
             _ => linux.change_elsewhere(change, Edit::Truncate { size: offset }).await,
         }
-        locked(&linux.cluster.judge).end_change(change);
+        linux.cluster.judge.lock().end_change(change);
         linux.schedule().note("returned from change", change);
         Ok(())
     }
@@ -132,25 +131,25 @@ impl Linux {
     async fn judge_read(self: &Arc<Self>, file: &OpenFile) -> io::Result<()> {
         let offset = self.schedule().below(2) * self.schedule().below(FILE_CELLS);
         let cells = offset..offset + 1 + self.schedule().below(2 * FILE_CELLS);
-        let start = locked(&self.cluster.judge).begin_read();
+        let start = self.cluster.judge.lock().begin_read();
         let mut seen = Vec::new();
         let outcome = self.read(file, cells.clone(), &mut seen).await;
         self.schedule().note("read", format_args!("{cells:?}: {seen:?}"));
         // The cell after the last one has to lie past the end of the file.
         for (index, cell) in cells.enumerate().take(seen.len() + usize::from(outcome.is_ok())) {
-            locked(&self.cluster.judge).check_read(&start, cell, seen.get(index).copied());
+            self.cluster.judge.lock().check_read(&start, cell, seen.get(index).copied());
         }
         self.judge_failure(&start, outcome)
     }
 
     async fn judge_loads(self: &Arc<Self>, file: &OpenFile) -> io::Result<()> {
-        let start = locked(&self.cluster.judge).begin_read();
+        let start = self.cluster.judge.lock().begin_read();
         self.request(self.mount.after_grant()).await.map_err(io::Error::other)?;
         for cell in self.schedule().below(2) * self.schedule().below(FILE_CELLS)..FILE_CELLS {
             match self.load(file, cell).await {
                 Ok(seen) => {
                     self.schedule().note("loaded", format_args!("{cell}: {seen:?}"));
-                    locked(&self.cluster.judge).check_load(&start, cell, seen);
+                    self.cluster.judge.lock().check_load(&start, cell, seen);
                 }
                 Err(error) => return self.judge_failure(&start, Err(error)),
             }
@@ -160,7 +159,7 @@ impl Linux {
 
     fn judge_failure(&self, start: &Start, outcome: io::Result<()>) -> io::Result<()> {
         if outcome.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::Interrupted) {
-            locked(&self.cluster.judge).check_interruption(start);
+            self.cluster.judge.lock().check_interruption(start);
             return Ok(());
         }
         outcome

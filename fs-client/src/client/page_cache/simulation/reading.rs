@@ -11,7 +11,6 @@ use super::mount::Asker;
 use super::pages::{Data, LockedPage, Page};
 use super::schedule::Step;
 use super::{PAGE_CELLS, to_bytes, to_cells};
-use crate::locked;
 
 /// An open file. Each read-ahead shares it, so that `RELEASE` comes last.
 pub(super) type OpenFile = Arc<RwLock<()>>;
@@ -29,7 +28,7 @@ impl Linux {
     async fn fill(&self, pages: Vec<LockedPage>, completion: Completion) -> io::Result<()> {
         let start = pages[0].page.cells().start;
         let cells = start..start + pages.len() * PAGE_CELLS;
-        let version = locked(&self.attributes).version;
+        let version = self.attributes.lock().version;
         self.schedule().note("sent a READ", &cells);
         self.schedule().before(Step::Request).await;
         let reply = self.mount.read(cells.clone()).await;
@@ -42,14 +41,14 @@ impl Linux {
             self.schedule().before(Step::WakeReader).await;
         }
         let end = start + data.len();
-        let mut attributes = locked(&self.attributes);
+        let mut attributes = self.attributes.lock();
         if end < cells.end && end < attributes.size && attributes.accepts(version) {
             attributes.version += 1;
             attributes.size = end;
         }
         for LockedPage { page, .. } in &pages {
             let cell = |at: usize| data.get(page.cells().start + at - start).copied().unwrap_or(0);
-            *locked(&page.data) = Data { cells: std::array::from_fn(cell), is_up_to_date: true };
+            *page.data.lock() = Data { cells: std::array::from_fn(cell), is_up_to_date: true };
         }
         Ok(())
     }
@@ -140,7 +139,7 @@ impl Linux {
             self.schedule().before(Step::CopyPages).await;
             for page in batch {
                 let copied = page.cells().filter(|cell| (next..size.min(cells.end)).contains(cell));
-                seen.extend(copied.map(|cell| locked(&page.data).cells[cell % PAGE_CELLS]));
+                seen.extend(copied.map(|cell| page.data.lock().cells[cell % PAGE_CELLS]));
             }
             if cells.start + seen.len() >= size {
                 return Ok(());
@@ -153,7 +152,7 @@ impl Linux {
         let index = cell / PAGE_CELLS;
         while index * PAGE_CELLS < self.size() {
             if let Some(page) = self.pages.get(index).filter(|page| page.is_up_to_date()) {
-                return Ok(Some(locked(&page.data).cells[cell % PAGE_CELLS]));
+                return Ok(Some(page.data.lock().cells[cell % PAGE_CELLS]));
             }
             self.collect(file, index..index + 1).await?;
         }

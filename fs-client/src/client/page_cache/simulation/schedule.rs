@@ -2,16 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::{JoinError, JoinHandle, yield_now};
 use tokio::time::{Instant, sleep, timeout};
 use wire::fuzz::Random;
 
-use crate::locked;
 use crate::timing::SIZE_CHECKED_WITHIN;
 
 /// The longest delay of a step about which the mount assumes nothing.
@@ -84,7 +83,7 @@ impl Schedule {
     }
 
     pub(super) fn below(&self, limit: usize) -> usize {
-        locked(&self.random).index(limit)
+        self.random.lock().index(limit)
     }
 
     pub(super) fn one_in(&self, odds: usize) -> bool {
@@ -118,7 +117,7 @@ impl Schedule {
     pub(super) fn note(&self, event: &'static str, detail: impl Debug) {
         let events = self.events.fetch_add(1, Ordering::Relaxed);
         assert!(events < MOST_EVENTS, "a call loops at {event:?}");
-        let mut trace = locked(&self.trace);
+        let mut trace = self.trace.lock();
         *trace.counts.entry(event).or_default() += 1;
         if let Some(lines) = &mut trace.lines {
             let task = TASK.try_with(|task| format!("task {task}")).unwrap_or("the mount".to_owned());
@@ -127,7 +126,7 @@ impl Schedule {
     }
 
     pub(super) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
-        let mut tasks = locked(&self.tasks);
+        let mut tasks = self.tasks.lock();
         let task = tokio::spawn(TASK.scope(tasks.len(), work));
         tasks.push(Some(task));
     }
@@ -135,7 +134,7 @@ impl Schedule {
     /// Waits for all tasks, or for the first that has panicked.
     pub(super) async fn join(&self) -> Result<(), JoinError> {
         for index in 0.. {
-            let Some(task) = locked(&self.tasks).get_mut(index).and_then(Option::take) else { break };
+            let Some(task) = self.tasks.lock().get_mut(index).and_then(Option::take) else { break };
             task.await?;
         }
         Ok(())

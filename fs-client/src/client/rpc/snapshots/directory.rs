@@ -9,7 +9,7 @@ use futures_util::future::try_join_all;
 use tokio::time::Instant;
 use wire::id::{DirCookie, Ino, SnapshotId};
 use wire::layout::FileLayout;
-use wire::meta::volume::{SnapshotInfo, VolumeReply, VolumeRequest};
+use wire::meta::volume::{SnapshotInfo, VolumeInfo, VolumeReply, VolumeRequest};
 use wire::meta::{Attr, DirEntry, FileKind, FsReply, FsRequest, Name};
 use wire::status::FsError;
 use wire::version::Added;
@@ -18,7 +18,6 @@ use super::super::Rpc;
 use super::search::{Search, is_denied};
 use super::{SnapshotDir, Style, cache};
 use crate::error::Error;
-use crate::locked;
 
 /// The unlisted name of the raw directory in `.snapshots`.
 pub(crate) const RAW_NAME: &[u8] = b".raw";
@@ -66,10 +65,10 @@ impl Rpc {
         cache(&self.snapshots.live_dirs, live.ino, LiveDir { volume, uid: live.uid, gid: live.gid });
     }
 
-    /// The root of the volume that contains a live inode, if there is one and the client may know it.
-    pub(crate) async fn find_volume(&self, ino: Ino, deadline: Instant) -> Result<Option<Ino>, Error> {
+    /// The volume that contains a live inode, if there is one and the client may know it.
+    pub(crate) async fn find_volume(&self, ino: Ino, deadline: Instant) -> Result<Option<VolumeInfo>, Error> {
         match self.ask_about_volumes(VolumeRequest::Find { ino }, deadline).await {
-            Ok(VolumeReply::Volume(info)) => Ok(Some(info.root)),
+            Ok(VolumeReply::Volume(info)) => Ok(Some(info)),
             Ok(VolumeReply::Rejected(_)) => Ok(None),
             Ok(_) => Err(Error::unexpected("the namespace", "a volume")),
             Err(error) if is_denied(&error) => Ok(None),
@@ -79,17 +78,17 @@ impl Rpc {
 
     /// The volume whose snapshots a directory lists. If that is gone, this is the live directory, which has none.
     pub(crate) async fn listed_volume(&self, dir: SnapshotDir, deadline: Instant) -> Result<Ino, Error> {
-        let known = locked(&self.snapshots.live_dirs).get(&dir.live).copied();
+        let known = self.snapshots.live_dirs.lock().get(&dir.live).copied();
         match known {
             Some(live) => Ok(live.volume),
-            None => Ok(self.find_volume(dir.live, deadline).await?.unwrap_or(dir.live)),
+            None => Ok(self.find_volume(dir.live, deadline).await?.map_or(dir.live, |volume| volume.root)),
         }
     }
 
     /// The attributes of a snapshot directory. Its times are always the present, so that no program caches a listing.
     pub(crate) fn snapshot_dir_attr(&self, dir: SnapshotDir) -> Attr {
         // The kernel passes a change of attributes on to the mount only for the owner.
-        let owner = locked(&self.snapshots.live_dirs).get(&dir.live).copied();
+        let owner = self.snapshots.live_dirs.lock().get(&dir.live).copied();
         let owner = owner.filter(|live| dir.style == Style::Names && live.volume != dir.live);
         let now = self.clock.now();
         Attr {
@@ -120,6 +119,7 @@ impl Rpc {
             data: Default::default(),
             known_holes: Default::default(),
             written: Default::default(),
+            changes: Default::default(),
         }
     }
 
@@ -159,7 +159,7 @@ impl Rpc {
     ) -> Result<Attr, Error> {
         let volume = self.listed_volume(dir, deadline).await?;
         let search = Search::new(self, dir, volume, deadline);
-        let listed = locked(&self.snapshots.names).get(&volume).and_then(|names| names.get(name).copied());
+        let listed = self.snapshots.names.lock().get(&volume).and_then(|names| names.get(name).copied());
         let listed = listed.filter(|_| dir.style != Style::Times);
         if let Some(id) = listed
             && let Some(top) = search.top(id).await?
@@ -209,7 +209,7 @@ impl Rpc {
     /// Lists the snapshots of a volume, and drops the numbers of the deleted ones. An ordinary directory has none.
     async fn list_snapshots(&self, volume: Ino, deadline: Instant) -> Result<Vec<SnapshotInfo>, Error> {
         // A snapshot that gets its numbers during the request may be newer than the reply.
-        let mut deleted = locked(&self.snapshots.numbers).snapshots_of(volume);
+        let mut deleted = self.snapshots.numbers.lock().snapshots_of(volume);
         let was_leaderless = self.is_leaderless();
         let snapshots = match self.ask_about_volumes(VolumeRequest::Snapshots { volume }, deadline).await? {
             VolumeReply::Snapshots(snapshots) => snapshots,
@@ -219,10 +219,10 @@ impl Rpc {
         // A server without a majority may not know of a new snapshot.
         if !was_leaderless && !self.is_leaderless() {
             snapshots.iter().for_each(|info| _ = deleted.remove(&info.id));
-            locked(&self.snapshots.numbers).forget(volume, &deleted);
+            self.snapshots.numbers.lock().forget(volume, &deleted);
         }
         let names = snapshots.iter().map(|info| (info.name.clone(), info.id)).collect();
-        locked(&self.snapshots.names).insert(volume, names);
+        self.snapshots.names.lock().insert(volume, names);
         Ok(snapshots)
     }
 }

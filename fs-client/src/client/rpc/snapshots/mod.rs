@@ -10,9 +10,10 @@ mod search;
 
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use wire::grant::GrantRequest;
 use wire::id::{Ino, SnapshotId};
@@ -29,17 +30,14 @@ pub(crate) use search::Ancestor;
 
 use super::Rpc;
 use crate::error::Error;
-use crate::locked;
 use crate::saved::{Attachments, HandoverError, Span};
 
-/// From this cluster version on, a handover keeps the numbers of all views.
-const SAVED_VIEWS: u16 = 5;
 /// The most entries of each cache.
 const MAX_CACHED: usize = 1 << 15;
 
 /// Adds an entry to a cache. A full cache is emptied first.
 fn cache<K: Eq + Hash, V>(entries: &Mutex<HashMap<K, V>>, key: K, value: V) {
-    let mut entries = locked(entries);
+    let mut entries = entries.lock();
     if entries.len() >= MAX_CACHED {
         entries.clear();
     }
@@ -62,22 +60,22 @@ pub(crate) struct Snapshots {
 impl Snapshots {
     /// The virtual number of an inode.
     pub(crate) fn number(&self, origin: Origin) -> Ino {
-        locked(&self.numbers).number(origin)
+        self.numbers.lock().number(origin)
     }
 
     /// What a virtual number stands for, unless its snapshot is known to be deleted.
     pub(crate) fn origin(&self, ino: Ino) -> Option<Origin> {
-        locked(&self.numbers).origin(ino)
+        self.numbers.lock().origin(ino)
     }
 
     /// The numbers for a successor process, whose kernel still uses them.
-    pub(crate) fn save(&self, version: u16, attachments: &mut Attachments) -> Result<Span, HandoverError> {
+    pub(crate) fn save(&self, attachments: &mut Attachments) -> Result<Span, HandoverError> {
         let Snapshots { numbers, names: _, attrs: _, live_dirs: _, parents: _ } = self;
-        attachments.encode(&locked(numbers).save(version < SAVED_VIEWS))
+        attachments.encode(&numbers.lock().save())
     }
 
     pub(crate) fn restore(&self, numbers: Span, attachments: &Attachments) -> Result<(), HandoverError> {
-        *locked(&self.numbers) = Numbers::restore(attachments.decode(numbers)?);
+        *self.numbers.lock() = Numbers::restore(attachments.decode(numbers)?);
         Ok(())
     }
 
@@ -147,7 +145,7 @@ impl Rpc {
     pub(crate) fn known_virtual(&self, ino: Ino) -> Option<Attr> {
         match SnapshotDir::of(ino) {
             Some(dir) => Some(self.snapshot_dir_attr(dir)),
-            None if is_virtual(ino) => locked(&self.snapshots.attrs).get(&ino).cloned(),
+            None if is_virtual(ino) => self.snapshots.attrs.lock().get(&ino).cloned(),
             None => None,
         }
     }

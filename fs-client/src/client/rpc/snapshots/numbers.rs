@@ -161,7 +161,7 @@ impl Default for Numbers {
     }
 }
 
-/// A range of a whole snapshot in `.snapshots` or `.snapshots/.raw`, as 0.3.0 saves it.
+/// A range of a whole snapshot in `.snapshots` or `.snapshots/.raw`.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 struct WholeRange {
     snapshot: SnapshotRef,
@@ -169,7 +169,7 @@ struct WholeRange {
     high: u64,
 }
 
-/// The table on its way to a successor process. Without `others`, it has the encoding of 0.3.0.
+/// The table on its way to a successor process.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct SavedNumbers {
     by_range: Vec<(WholeRange, u32)>,
@@ -241,8 +241,7 @@ impl Numbers {
         }
     }
 
-    /// If the successor may be of 0.3.0, this leaves out the views that it lacks.
-    pub(super) fn save(&self, may_go_back: bool) -> SavedNumbers {
+    pub(super) fn save(&self) -> SavedNumbers {
         let Numbers { by_range: ranges, by_number: _, last, nested: _, uses: _ } = self;
         let mut by_range = Vec::new();
         let mut others = Vec::new();
@@ -250,7 +249,7 @@ impl Numbers {
             let Range { view, high } = range;
             if view == whole_view(view.snapshot, view.is_raw()) {
                 by_range.push((WholeRange { snapshot: view.snapshot, is_raw: view.is_raw(), high }, number));
-            } else if !may_go_back {
+            } else {
                 others.push((range, number));
             }
         }
@@ -347,20 +346,13 @@ mod tests {
     }
 
     #[test]
-    fn saved_table_has_the_released_encoding_until_the_finalization() {
-        type ReleasedRange = ((SnapshotRef, bool), u64);
-        type Released = (BTreeMap<ReleasedRange, u32>, HashMap<u32, ReleasedRange>, u32);
+    fn saved_table_keeps_whole_and_nested_views() {
         let mut numbers = Numbers::default();
         let origins = [origin(2, 10, true, 5), nested(3)];
         let given = origins.map(|origin| numbers.number(origin));
-        let restored = |bytes: &[u8]| {
-            let mut restored = Numbers::restore(wire::codec::decode(bytes).unwrap());
-            given.map(|ino| restored.origin(ino))
-        };
-        assert_eq!(restored(&wire::codec::encode(&numbers.save(false)).unwrap()), origins.map(Some));
-        let released: Released =
-            wire::codec::decode(&wire::codec::encode(&numbers.save(true)).unwrap()).unwrap();
-        assert_eq!(restored(&wire::codec::encode(&released).unwrap()), [Some(origins[0]), None]);
+        let saved = wire::codec::encode(&numbers.save()).unwrap();
+        let mut restored = Numbers::restore(wire::codec::decode(&saved).unwrap());
+        assert_eq!(given.map(|ino| restored.origin(ino)), origins.map(Some));
     }
 
     /// Rule 2.

@@ -12,12 +12,11 @@ use wire::id::{DirCookie, Ino, SnapshotId};
 use wire::meta::volume::{SnapshotQuery, SnapshotRef};
 use wire::meta::{ACL_ACCESS, Attr, DirEntry, FileKind, FsReply, FsRequest, Name, Place};
 use wire::status::{FsError, Status};
-use wire::version::{Added, HELD_INODES};
+use wire::version::Added;
 
 use super::super::Rpc;
 use super::{Origin, SnapshotDir, View, cache};
 use crate::error::Error;
-use crate::locked;
 
 /// The most directories between a snapshot directory and its volume's root.
 const MAX_DEPTH: usize = 4096;
@@ -126,13 +125,11 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// The places end at the volume's root, or at the highest directory that the client may list. A cluster of 0.3.0
-    /// tells none.
+    /// The places end at the volume's root, or at the highest directory that the client may list.
     async fn live_places(&self) -> Result<Vec<Place>, Error> {
         let mut places = Vec::new();
         let mut at = self.dir.live;
-        let max_places = if self.rpc.map().version() < HELD_INODES { 0 } else { MAX_DEPTH };
-        while at != self.volume && at != Ino::ROOT && places.len() < max_places {
+        while at != self.volume && at != Ino::ROOT && places.len() < MAX_DEPTH {
             match self.rpc.ask_live(FsRequest::EntryOf(Added(at)), self.deadline).await {
                 Ok(FsReply::Place(Added(place))) => {
                     at = place.parent;
@@ -173,7 +170,7 @@ impl Rpc {
         dir: Ino,
         deadline: Instant,
     ) -> Result<Arc<Ancestor>, Error> {
-        let known = locked(&self.snapshots.parents).get(&(snapshot, dir)).cloned();
+        let known = self.snapshots.parents.lock().get(&(snapshot, dir)).cloned();
         if let Some(parent) = known {
             return Ok(parent);
         }

@@ -43,7 +43,6 @@ use tokio::time::Instant;
 use wire::id::{Ino, SessionId};
 use wire::meta::{ChangedEntries, MAX_READ_LEASES};
 use wire::timing::LEASE_AT_LEADER;
-use wire::version::NAMED_RECALLS;
 
 use crate::store::Batch;
 use changes::{MAX_PAUSE, RecentChanges};
@@ -92,8 +91,6 @@ impl Default for Limits {
 #[derive(Debug, Default)]
 pub struct ReadLeases {
     leader_nonce: u64,
-    /// Whether the cluster version lets recalls name entries.
-    names_entries: bool,
     limits: Limits,
     changes: RecentChanges,
     /// The last number that a generation, a lease or a recall has got.
@@ -118,17 +115,11 @@ fn is_pending(holders: &HashMap<SessionId, Holder>, wait: &Wait, now: Instant) -
 
 /// Terms and changes.
 impl ReadLeases {
-    /// Starts a leader term at this cluster version. All earlier leases have expired.
-    pub fn begin_term(&mut self, leader_nonce: u64, version: u16) {
+    /// Starts a leader term. All earlier leases have expired.
+    pub fn begin_term(&mut self, leader_nonce: u64) {
         // The changes stay, because they count the batches that are being written.
         let changes = std::mem::take(&mut self.changes);
         *self = Self { leader_nonce, changes, serial: self.serial, limits: self.limits, ..Self::default() };
-        self.set_version(version);
-    }
-
-    /// Sets the cluster version.
-    pub fn set_version(&mut self, version: u16) {
-        self.names_entries = version >= NAMED_RECALLS;
     }
 
     /// Grants no leases until then.
@@ -147,7 +138,7 @@ impl ReadLeases {
             followers.retain(|session| {
                 let is_own = self.own_changes.is_changing(*session, ino)
                     && batch.authors(ino).all(|author| author == Some(*session));
-                self.names_entries && !is_own && !holders.contains(session)
+                !is_own && !holders.contains(session)
             });
             if holders.is_empty() && followers.is_empty() {
                 continue;
@@ -462,11 +453,7 @@ impl ReadLeases {
         self.free_expired(FREED_AT_ONCE);
         let holder =
             self.holders.entry(session).or_insert_with(|| Holder::new(self.serial, now, Arc::default()));
-        let mut recalls = holder.pending();
-        if !self.names_entries {
-            recalls.entries.clear();
-        }
-        (self.leader_nonce, recalls, holder.recalled.clone())
+        (self.leader_nonce, holder.pending(), holder.recalled.clone())
     }
 
     /// Acknowledges the recalls up to `number` of the leader with this nonce. Returns whether any was pending.

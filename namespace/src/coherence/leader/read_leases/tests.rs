@@ -59,7 +59,7 @@ fn take(leases: &mut ReadLeases, session: SessionId, now: Instant) -> Recalls {
 
 fn leased(to: &[SessionId], now: Instant) -> ReadLeases {
     let mut leases = ReadLeases::default();
-    leases.begin_term(5, NAMED_RECALLS);
+    leases.begin_term(5);
     for session in to {
         let read = leases.change_number();
         assert!(leases.grant((*session, 1), &[DIR], read, now).is_some());
@@ -309,7 +309,7 @@ fn leases_after_expiry_get_a_new_generation() {
     assert_eq!(leases.renew(A, over), None, "the leases have expired");
     let other = leases.grant((A, 1), &[Ino(9)], read, over);
     assert!(other.is_some() && other != first);
-    leases.begin_term(6, NAMED_RECALLS);
+    leases.begin_term(6);
     assert_ne!(leases.grant((A, 1), &[Ino(9)], read, now), other);
 }
 
@@ -381,18 +381,6 @@ fn recall_of_many_entries_names_none() {
         let mut leases = leased(&[A], now);
         names.chunks(per_batch).for_each(|names| write(&mut leases, &[], names, now));
         assert_eq!(take(&mut leases, A, now).entries, [(DIR, ChangedEntries::All)]);
-    }
-}
-
-#[test]
-fn older_cluster_version_names_no_entries() {
-    let now = Instant::now();
-    let mut leases = leased(&[A], now);
-    leases.set_version(NAMED_RECALLS - 1);
-    for inodes in [vec![DIR], Vec::new()] {
-        write(&mut leases, &[], &["a"], now);
-        let recalls = take(&mut leases, A, now);
-        assert_eq!((recalls.inodes, recalls.entries), (inodes, Vec::new()));
     }
 }
 

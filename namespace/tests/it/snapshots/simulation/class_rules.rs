@@ -170,7 +170,7 @@ fn coding_keeps_holes_out_of_the_usage() {
     assert_eq!(*site.reader(None).file(first).holes, holes);
 }
 
-/// The upgrade from 0.3.0 is not finalized.
+/// The log of release 0.3.0 is replayed.
 #[test]
 fn filled_holes_count_as_used() {
     let (mut site, home, _) = site_of(Simulation::with_classes(7));

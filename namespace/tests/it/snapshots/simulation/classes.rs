@@ -9,6 +9,7 @@ use std::ops::ControlFlow;
 use namespace::command::bricks::{PoolOp, RebuildStep};
 use namespace::command::snapshots::{LayerOp, Placing};
 use namespace::command::{Op, Outcome};
+use namespace::gates::LEAN_LAYERS;
 use namespace::jobs::replicated::{log, walk};
 use namespace::store::jobs::{Queue, Segment, assignments};
 use namespace::store::layers::{LayerId, owner, sealed, users};
@@ -23,7 +24,7 @@ use wire::meta::conversion::TreeCursor;
 use wire::meta::*;
 use wire::net::Endpoint;
 use wire::status::Status;
-use wire::version::{Added, LEAN_LAYERS};
+use wire::version::Added;
 
 use super::super::bricks::{CHUNK, Data, chunks, layers_of};
 use super::super::copy::Tree;

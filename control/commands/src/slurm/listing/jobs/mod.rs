@@ -354,7 +354,7 @@ impl<'a> JobRow<'a> {
         }
     }
 
-    fn of_entry(listing: &'a Listing, entry: &'a Entry, tasks: Ranges) -> JobRow<'a> {
+    pub fn of_entry(listing: &'a Listing, entry: &'a Entry, tasks: Ranges) -> JobRow<'a> {
         let details = entry.slurm.as_ref();
         let options = details.map_or(&*NO_OPTIONS, |details| &details.job);
         let reason = match entry.state {
@@ -380,9 +380,15 @@ impl<'a> JobRow<'a> {
             hosts: entry.hosts.iter().map(String::as_str).collect(),
             cpus: entry.slots,
             nodes: if entry.hosts.is_empty() { options.nodes.unwrap_or(1) } else { entry.hosts.len() as u32 },
-            gpus: details.map_or(0, |details| details.gpus),
-            memory: details.and_then(|details| Some((details.memory_bytes?, details.is_memory_per_host))),
-            time_limit_s: details.and_then(|details| details.time_limit_s),
+            gpus: entry.gpus,
+            memory: match details {
+                Some(details) => details.memory_bytes.map(|bytes| (bytes, details.is_memory_per_host)),
+                None => LIMIT_MEMORY.into_iter().find_map(|name| Some((entry.requested(name)?, false))),
+            },
+            time_limit_s: details.map_or_else(
+                || entry.requested("h_rt").filter(|limit| *limit > 0),
+                |details| details.time_limit_s,
+            ),
             priority: listing.plain_priority(entry.priority),
             nice: entry.priority.saturating_neg(),
             restarts: details.map_or(0, |details| details.restarts),
@@ -419,7 +425,6 @@ mod tests {
             incoming: Default::default(),
             vms: Default::default(),
             lines,
-            cluster_version: files::version::SCHEDULER_5,
         }
     }
 

@@ -3,7 +3,7 @@
 use plan::request::CoreRequest;
 
 use super::JobRow;
-use crate::options::slurm::bytes;
+use crate::job::options::slurm::bytes;
 use crate::slurm::listing::entries;
 use crate::slurm::listing::forms::Units;
 
@@ -64,7 +64,7 @@ impl JobRow<'_> {
             |entry: &str| format!("gres:{}", entry.trim_start_matches("gres:").trim_start_matches("gres/"));
         let mut each: Vec<String> = entries(&self.options.gres).map(prefixed).collect();
         each.extend(self.gpu_option("gpus-per-node"));
-        // A job of `qsub` has no options, and neither has one that release 0.3.0 has submitted.
+        // A job of `qsub` has no options.
         if each.is_empty() && self.options.options.is_empty() && self.gpus > 0 {
             each.push(format!("gres:gpu:{}", self.gpus / u64::from(self.nodes.max(1))));
         }

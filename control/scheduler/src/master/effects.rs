@@ -1,0 +1,115 @@
+//! Carries out the effects of records. Each is idempotent, because a crash may repeat it.
+
+use std::collections::BTreeSet;
+
+use files::{Result, disk};
+use ha::contender;
+use plan::config::queues::QueueConfig;
+use plan::hardware::Hardware;
+use plan::{Effect, Job, JobId, Run, RunKey, Share};
+use queue::grant::Grant;
+use queue::mailbox;
+use queue::message::{Assignment, LOCK_SUFFIX, QueueView};
+use queue::paths::QueuePaths;
+
+use super::Master;
+
+impl Master {
+    /// The mailboxes come last. So each is replaced once, and a run is fenced before its task's next run is offered.
+    pub(super) fn carry_out(&mut self, effects: Vec<Effect>) -> Result<()> {
+        let mut mailboxes = BTreeSet::new();
+        for effect in effects {
+            match effect {
+                Effect::Fence(key, host) => self.fence(key, &host)?,
+                Effect::Drop(job) => self.cleanup.drop_job(job),
+                Effect::Assign(_, host)
+                | Effect::Order(_, host, _)
+                | Effect::Withdraw(_, host)
+                | Effect::Refresh(host) => _ = mailboxes.insert(host),
+            }
+        }
+        self.publish_mailboxes(mailboxes)
+    }
+
+    /// What a host needs for its part of a run.
+    pub(super) fn assignment(&self, key: RunKey, job: &Job, run: &Run, host: &str) -> Assignment {
+        // The queue may have been removed since the run was planned.
+        let removed = QueueConfig { name: run.allocation.queue().to_owned(), ..QueueConfig::default() };
+        let on_host =
+            self.settings.queue_index(&removed.name).map(|index| self.settings.queue_on(index, host));
+        let queue = on_host.as_deref().unwrap_or(&removed);
+        let all_slots = |share: &Share| {
+            let fixed = self.settings.host(&share.host).and_then(|host| host.slots);
+            fixed.or(self.hosts.status(&share.host).map(|status| status.slots)).unwrap_or(0).max(share.slots)
+        };
+        let has_whole_hosts = job.new.slurm.is_some() && job.new.request.is_exclusive();
+        let unknown = Hardware::default();
+        let hardware = self.hosts.status(host).map_or(&unknown, |status| &status.hardware);
+        let grant = Grant {
+            returns: run.returns,
+            owner: job.new.owner.clone(),
+            whole_hosts: run.allocation.shares.iter().filter(|_| has_whole_hosts).map(all_slots).collect(),
+            task_number: job.new.task_numbers().and_then(|numbers| numbers.of(key.task)),
+            ..Grant::new(&self.settings, queue, &job.new, &run.allocation, host, hardware)
+        };
+        Assignment {
+            key,
+            uid: job.new.uid,
+            digest: job.new.digest.clone(),
+            queue: QueueView::from(queue),
+            rerun: run.allocation.rerun,
+            grant,
+        }
+    }
+
+    /// Returns when the run can no longer start, and its processes can no longer change the filesystem.
+    ///
+    /// The shepherd takes its lock and then reads the mailbox. This removes the run from the mailbox and then looks for
+    /// the lock, so at least one of the two sees the other.
+    fn fence(&mut self, key: RunKey, host: &str) -> Result<()> {
+        self.prune_mailbox(host)?;
+        let lock = self.layout.run_lock(host, key);
+        contender::fence(&lock)?;
+        self.disk.remove(&lock)
+    }
+
+    /// Removes what a crash kept from being removed: a master before us decided it and could not carry it out.
+    /// Returns the hosts that have a mailbox.
+    pub(super) fn clean_up_after_crash(&mut self) -> Result<Vec<String>> {
+        let mut with_mailbox = Vec::new();
+        for dir in [self.layout.jobs(), self.layout.closed_ids(), self.layout.master()] {
+            disk::sweep_unfinished(&self.disk, &dir)?;
+        }
+        for host in disk::names(&self.layout.hosts())? {
+            let dir = self.layout.assign(&host);
+            if disk::optional(disk::sweep_unfinished(&self.disk, &dir))?.is_none() {
+                continue;
+            }
+            // Before the listing, which must find the lock of each run that could still begin.
+            self.prune_mailbox(&host)?;
+            for name in disk::names(&dir)? {
+                match name.strip_suffix(LOCK_SUFFIX).and_then(|run| run.parse().ok()) {
+                    Some(key) if self.queue.live(key).is_some_and(|(_, run)| run.is_on(&host)) => {}
+                    Some(key) => self.fence(key, &host)?,
+                    None if name == mailbox::NAME => with_mailbox.push(host.clone()),
+                    None => self.handled.push(dir.join(name)),
+                }
+            }
+        }
+        self.clean_up_spool().map(|()| with_mailbox)
+    }
+
+    /// The spool has what is accepted and nothing else, before anything is assigned again: an agent reads a submission as soon as it
+    /// sees an assignment. `every_job_ends_once_whatever_crashes_where`
+    fn clean_up_spool(&mut self) -> Result<()> {
+        let mut spooled = BTreeSet::new();
+        for name in disk::names(&self.layout.spool())? {
+            match name.parse().map(JobId) {
+                Ok(job) if self.queue.jobs.contains_key(&job) => _ = spooled.insert(job),
+                _ => self.discard(&self.layout.spool().join(name))?,
+            }
+        }
+        self.cleanup.unspooled.extend(self.queue.jobs.keys().filter(|job| !spooled.contains(job)));
+        Ok(())
+    }
+}

@@ -1,0 +1,4 @@
+//! Jobs and services.
+
+pub mod destinations;
+pub mod jobs;

@@ -1,0 +1,9 @@
+//! Jobs and services.
+
+pub mod accounting;
+pub mod chaos;
+pub mod comparison;
+pub mod failover;
+pub mod guard;
+pub mod hostile;
+pub mod services;

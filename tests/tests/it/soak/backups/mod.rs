@@ -1,0 +1,3 @@
+//! Backups and mirrors.
+
+pub mod mirrors;

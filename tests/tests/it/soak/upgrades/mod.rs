@@ -1,0 +1,3 @@
+//! Upgrades, and what earlier releases have stored.
+
+pub mod last_release;

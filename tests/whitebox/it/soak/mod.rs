@@ -1,0 +1,3 @@
+//! What only `./dev screenshots` runs.
+
+pub mod screenshots;
