@@ -217,6 +217,10 @@ pub fn mount_point(dir: &Path) -> Result<()> {
         );
         return Ok(());
     }
+    // A boot can mount the cluster at any moment, so the directory of an earlier run is not listed.
+    if line.is_some() {
+        return Ok(());
+    }
     dirs::ensure_directory(&real)?;
     if let Some(entry) = dirs::foreign_entry(&real, &[])? {
         bail!("the mount point {shown} holds {entry:?}: empty it, or give --mount another directory");

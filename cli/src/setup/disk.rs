@@ -252,9 +252,11 @@ impl Host {
             }
         }
         let mut disk = Disk { brick, ..Disk::new(source, device, line, &self.table) };
+        // The listing comes first: a boot can mount the disk at any moment.
+        let hidden = dirs::foreign_entry(&disk.dir, &[]);
         if disk.is_mounted() {
             disk.brick = brick_in(&disk.dir)?;
-        } else if let Some(entry) = dirs::foreign_entry(&disk.dir, &[])? {
+        } else if let Some(entry) = hidden? {
             bail!("it belongs on {}, where it would hide {entry:?}: move that away", disk.dir.display());
         }
         if let Some(brick) = disk.brick.filter(|brick| Some(brick.cluster) != wanted.cluster) {

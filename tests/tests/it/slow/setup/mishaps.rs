@@ -36,6 +36,16 @@ fn another_cluster_neither_blocks_a_host_nor_gets_its_disk() -> Result<()> {
     hosts.sh("server3", &format!("systemctl start /mnt/brickyard brickyard-brick@disk1; {READ}")).map(drop)
 }
 
+/// During a boot, the cluster's own files appear in the mount point at any moment.
+#[test]
+fn a_repeated_join_ignores_what_the_mount_point_holds() -> Result<()> {
+    let mut hosts = Fresh::installed(1, 1)?;
+    hosts.sh("server1", WRITE)?;
+    hosts
+        .sh("node1", "systemctl stop brickyard-{agent,node} /mnt/brickyard; mkdir /mnt/brickyard/.cluster")?;
+    hosts.sh("node1", &format!("brickyard join; {READ}")).map(drop)
+}
+
 /// A pool has one copy, so the dead host's disk must not be replaced or removed.
 #[test]
 fn the_only_copy_moves_with_its_disk_to_another_host() -> Result<()> {
