@@ -5,9 +5,9 @@ use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::{CWD, Mode, OFlags};
 use rustix::io::Errno;
-use rustix::mount::UnmountFlags;
+use rustix::mount::{MoveMountFlags, UnmountFlags, move_mount};
 
 use super::table::{self, FS_TYPE, Listed, mounted_at};
 use super::{SharedPath, kernel, unprivileged};
@@ -104,7 +104,11 @@ pub(crate) fn prepare(wanted: &Path, allow_non_empty: bool) -> Result<PathBuf, E
             Err(Errno::NOTCONN | Errno::CONNABORTED) => {
                 tracing::warn!(mountpoint = %path.display(), device = listed.device,
                     "unmounting a mount whose process has died");
-                unmount(&path, UnmountFlags::DETACH).map_err(system)?;
+                match unmount(&path, UnmountFlags::DETACH) {
+                    // The dead mount's keeper has unmounted it.
+                    Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
+                    unmounted => unmounted.map_err(system)?,
+                }
             }
             Err(error) => return Err(failed(MountProblem::DeadForeign(error.to_string()))),
         }
@@ -144,11 +148,19 @@ pub(crate) fn mark_if_dead(path: &Path) -> io::Result<bool> {
     if !matches!(rustix::fs::fstatfs(&root), Err(Errno::NOTCONN | Errno::CONNABORTED)) {
         return Ok(false);
     }
+    let marker = kernel::dead_mount()?;
+    let from_descriptor = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH;
+    let beneath = MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_BENEATH;
+    // With the marker beneath the old mount, the local directory never shows. Linux before 6.5 refuses that.
+    let is_placed = move_mount(&marker, "", &root, "", from_descriptor | beneath).is_ok();
     match rustix::mount::unmount(format!("/proc/self/fd/{}", root.as_raw_fd()), UnmountFlags::DETACH) {
-        Ok(()) => kernel::attach_dead(path).map(|()| true),
-        Err(Errno::INVAL) => Ok(false),
-        Err(error) => Err(error.into()),
+        Ok(()) if !is_placed => move_mount(&marker, "", CWD, path, from_descriptor)?,
+        Ok(()) => {}
+        // Another process has unmounted it.
+        Err(Errno::INVAL) => return Ok(is_placed),
+        Err(error) => return Err(error.into()),
     }
+    Ok(true)
 }
 
 fn unmount(path: &Path, flags: UnmountFlags) -> io::Result<()> {

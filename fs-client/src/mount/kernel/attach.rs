@@ -14,7 +14,10 @@ use std::path::Path;
 use std::sync::mpsc;
 
 use fuser::{InitFlags, KernelConfig, MountOption, Session, SessionACL};
-use rustix::mount::MountFlags;
+use rustix::mount::{
+    FsMountFlags, FsOpenFlags, MountAttrFlags, MountFlags, fsconfig_create, fsconfig_set_flag,
+    fsconfig_set_string, fsmount, fsopen,
+};
 
 use super::device::{self, Device};
 
@@ -183,10 +186,20 @@ fn mount(path: &Path, options: Options<'_>) -> io::Result<OwnedFd> {
     Ok(device)
 }
 
-/// Makes a mount with the source `dead`, on which every call fails.
-pub(in crate::mount) fn attach_dead(path: &Path) -> io::Result<()> {
-    mount(path, Options { source: "dead", flags: MountFlags::empty(), allow_other: true, contexts: &[] })
-        .map(drop)
+/// Makes a detached mount with the source `dead`, on which every call fails.
+pub(in crate::mount) fn dead_mount() -> io::Result<OwnedFd> {
+    let device = device::open()?;
+    let options = Options { source: "dead", flags: MountFlags::empty(), allow_other: true, contexts: &[] };
+    let context = fsopen("fuse", FsOpenFlags::FSOPEN_CLOEXEC)?;
+    fsconfig_set_string(&context, "source", options.source)?;
+    for option in mount_data(device.as_raw_fd(), options).split(',') {
+        match option.split_once('=') {
+            Some((key, value)) => fsconfig_set_string(&context, key, value)?,
+            None => fsconfig_set_flag(&context, option)?,
+        }
+    }
+    fsconfig_create(&context)?;
+    Ok(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?)
 }
 
 fn mount_as_root(path: &Path, options: Options<'_>, handshake: Handshake) -> io::Result<Session<Handshake>> {

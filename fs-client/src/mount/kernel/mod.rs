@@ -26,7 +26,7 @@ pub(super) use abi::{
     OPEN_DIRECT, OPEN_KEEP_CACHE, OPEN_NO_FLUSH, OPEN_PARALLEL_WRITES, OPEN_STREAM, OpenFlags, VOLUME_CALL,
     VOLUME_CALL_BYTES, WATCH_FROM, WATCH_POSITION,
 };
-pub(super) use attach::{InitOptions, Options, attach, attach_dead};
+pub(super) use attach::{InitOptions, Options, attach, dead_mount};
 pub(super) use delay::Delay;
 pub(super) use device::{is_pid_in_use, open as open_device, volume_call};
 pub use device::{watch_from, watch_position};

@@ -115,6 +115,28 @@ fn mount_all_replaces_a_dead_mount() -> Result<()> {
     fleet.finish()
 }
 
+/// The mount point is shared with another mount namespace, as under systemd.
+#[test]
+fn a_crash_never_shows_the_directory_below_the_mount() -> Result<()> {
+    let (fleet, source) = start()?;
+    let node = &fleet.nodes[0];
+    for root in ["bindroot", "nobindroot"] {
+        let sources = node.sh(&format!(
+            "mount --make-shared /mnt; unshare --mount --propagation slave sleep 600 >/dev/null 2>&1 & other=$!
+             for round in $(seq 10); do
+               mount -t brickyard {source} /mnt/m -o {root}
+               rm -f /srv/stop; until [ -e /srv/stop ]; do true >/mnt/m/local || true; done 2>/dev/null & writer=$!
+               kill -KILL $({NEWEST})
+               until [ \"$(findmnt -no SOURCE /mnt/m)\" = dead ]; do sleep 0.05; done
+               touch /srv/stop; wait $writer
+             done
+             findmnt --task $other -no SOURCE /mnt/m; kill $other; umount /mnt/m; ls /mnt/m"
+        ))?;
+        ensure!(sources == "dead", "{root}: {sources}");
+    }
+    fleet.finish()
+}
+
 #[test]
 fn a_bound_root_is_mounted_upgraded_and_unmounted_like_any_other() -> Result<()> {
     let (fleet, source) = start()?;

@@ -66,7 +66,8 @@ fn a_job_whose_mount_has_crashed_is_no_success() -> Result<()> {
     hosts.sh_as("server1", "ann", submit)?;
     hosts.until("node1", "ls /tmp/begun", "begun")?;
     let crash = "kill -KILL $(pgrep --ns $$ --nslist uts --newest -x mount.brickyard)
-                 umount -l /mnt/brickyard; mount /mnt/brickyard; touch /tmp/go";
+                 until [ \"$(findmnt -no SOURCE /mnt/brickyard)\" = dead ]; do sleep 0.05; done
+                 mount /mnt/brickyard; touch /tmp/go";
     hosts.sh("node1", crash)?;
     hosts.until("server1", "qacct -j 1 | grep ^failed", "26")?;
     let shown = hosts.sh("server1", "qstat -j 1; test ! -e ~ann/successor")?;
