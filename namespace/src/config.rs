@@ -172,7 +172,7 @@ pub struct Config {
     pub plan_every: Duration,
     /// The leader rebalances uneven bricks after the set of live bricks has not changed for this long. Default 1 min.
     pub rebalance_after: Duration,
-    /// A disk is reported after it has been slow for this long. It is evicted after six times as long. Default 1 min.
+    /// A disk is reported after it has been slow for this long. It is evicted after twelve times as long. Default 30 s.
     pub slow_after: Duration,
     /// The time in which bricks must send their first heartbeat to a new leader. Default 5 s.
     pub brick_grace: Duration,
@@ -273,7 +273,7 @@ impl Config {
             probe_suspects_every: Duration::from_millis(500),
             plan_every: Duration::from_millis(500),
             rebalance_after: Duration::from_secs(60),
-            slow_after: Duration::from_secs(60),
+            slow_after: Duration::from_secs(30),
             brick_grace: Duration::from_secs(5),
             tick: Duration::from_millis(100),
             stall: Duration::from_secs(1),

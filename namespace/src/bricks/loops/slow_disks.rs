@@ -19,7 +19,7 @@ use crate::context::stop::{Stop, stopped};
 use crate::error::Error;
 
 /// A disk is evicted when it has been slow for this many times [`crate::Config::slow_after`].
-const EVICT_FACTOR: u32 = 6;
+const EVICT_FACTOR: u32 = 12;
 
 /// Runs until the leader term ends.
 pub async fn run(bricks: Arc<Bricks>, mut stop: Stop) {
