@@ -142,6 +142,12 @@ fn age_in_hours(file: &Path) -> Option<f64> {
     Some(file.metadata().ok()?.modified().ok()?.elapsed().ok()?.as_secs_f64() / 3600.0)
 }
 
+/// Whether a mount point is that of a brick's disk. A brick keeps the space of deleted data for new data, so only the brick
+/// knows how full its disk is. The name decides, because a look into the directory would wait for a hung disk.
+fn is_of_brick(mount_point: &Path) -> bool {
+    mount_point.parent() == Some(Path::new("/srv/brickyard")) && !mount_point.ends_with("namespace")
+}
+
 /// The used part in percent, and the mount point. Only writable filesystems on block devices count. A network filesystem
 /// could hang.
 fn fullest_filesystem() -> Option<(f64, String)> {
@@ -165,7 +171,7 @@ fn fullest_filesystem() -> Option<(f64, String)> {
     mounts
         .iter()
         .enumerate()
-        .filter(|(at, mount)| is_local(mount) && !is_covered(*at))
+        .filter(|(at, mount)| is_local(mount) && !is_of_brick(&mount.path) && !is_covered(*at))
         .filter_map(used)
         // Of several mounts of one filesystem, the oldest is usually its root.
         .reduce(|fullest, next| if next.0 > fullest.0 + 0.01 { next } else { fullest })
@@ -290,6 +296,19 @@ mod tests {
             sample["memory_used"].value > 0.0 && sample["memory_used"].value < sample["memory_total"].value
         );
         assert!(sample.keys().all(|name| builtin(name).is_some()), "{sample:?}");
+    }
+
+    #[test]
+    fn only_the_disks_of_bricks_are_left_out() {
+        for (path, expected) in [
+            ("/srv/brickyard/disk1", true),
+            ("/srv/brickyard/namespace", false),
+            ("/srv/brickyard", false),
+            ("/srv/other", false),
+            ("/", false),
+        ] {
+            assert_eq!(is_of_brick(Path::new(path)), expected, "{path}");
+        }
     }
 
     #[test]
