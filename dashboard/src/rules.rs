@@ -213,7 +213,7 @@ mod tests {
             details: Default::default(),
             instances: Vec::new(),
             missing_gpus: 0,
-            lacks_node_daemon: false,
+            node_daemon: None,
         };
         cluster.hosts.insert("n1".into(), host);
         for (text, said) in [

@@ -152,7 +152,7 @@ pub fn overview(
         details: Default::default(),
         instances: Vec::new(),
         missing_gpus: 0,
-        lacks_node_daemon: false,
+        node_daemon: None,
     };
     overview.hosts.extend(hosts.iter().map(|(name, state)| ((*name).to_owned(), host(*state))));
     Ok(overview)

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use files::disk::Disk;
 use files::layout::{self, Layout};
+use ha::presence::Presence;
 
 use crate::records;
 
@@ -130,7 +131,17 @@ impl Site {
     }
 
     pub(crate) fn daemon_lock(&self, host: &str) -> PathBuf {
-        files::layout::Layout::new(self.root()).node_daemon_lock(host)
+        self.boots().join(format!("{host}.lock"))
+    }
+
+    pub(crate) fn daemon_entry(&self, host: &str) -> PathBuf {
+        Layout::new(&self.root).node_daemons().join(host)
+    }
+
+    /// Shows all users that a host's daemon runs.
+    pub(crate) fn enter_daemon(&self, host: &str) -> Result<Presence> {
+        layout::make(&Disk::default(), &Layout::new(&self.root).node_daemons(), layout::OURS, false)?;
+        Ok(Presence::enter(self.daemon_entry(host))?)
     }
 
     pub(crate) fn holds(&self) -> PathBuf {

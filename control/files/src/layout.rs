@@ -4,6 +4,7 @@
 //! id        which cluster this is: 32 hex digits, made once
 //! clashes/  an empty file for each host whose own users clash with the cluster's accounts
 //! config/   the files that the administrator edits
+//! daemons/  an empty file for each host that has had a node daemon
 //! status/   one file for each host that has had an agent
 //! master/   the master's lock, and the last valid versions of those files. Its owner is the administrator.
 //! master/require-proofs   if it exists, a request needs a proof of its sender: see `drop_box`
@@ -74,10 +75,10 @@ impl Layout {
         self.root.join("status")
     }
 
-    /// The file that a host's node daemon locks while it runs. A host that has never had one lacks it.
+    /// The directory with an entry for each host's node daemon. It may be missing.
     #[must_use]
-    pub fn node_daemon_lock(&self, host: &str) -> PathBuf {
-        self.root.join(format!("nodes/running/{host}.lock"))
+    pub fn node_daemons(&self) -> PathBuf {
+        self.root.join("daemons")
     }
 
     /// The directory that names the hosts whose own users clash with the cluster's accounts. It may be missing.

@@ -50,8 +50,8 @@ fn is_locked(file: &File) -> nix::Result<bool> {
     }
 }
 
-/// `None` if the entry is missing.
-pub(crate) fn is_alive(path: &Path) -> Result<Option<bool>> {
+/// Whether an entry's process is alive. `None` if the entry is missing.
+pub fn is_alive(path: &Path) -> Result<Option<bool>> {
     disk::optional(File::open(path).at("open", path))?
         .map(|file| is_locked(&file).at("lock", path))
         .transpose()

@@ -17,6 +17,7 @@ pub mod export;
 mod gpus;
 pub mod history;
 pub mod mail;
+pub mod node_daemon;
 pub mod nvidia_smi;
 pub mod overview;
 mod poller;

@@ -1,10 +1,8 @@
 //! The scheduler at one moment, as any user can read it.
 
 use std::collections::BTreeMap;
-use std::fs::{File, TryLockError};
 use std::path::Path;
 
-use files::At;
 use files::clock::now_ms;
 use files::layout::Layout;
 use files::{Result, disk};
@@ -18,6 +16,7 @@ use queue::rows::{Kind, Row, all_rows};
 use queue::sample::{Details, Sample};
 use queue::view::{HostState, Hosts, View};
 
+use crate::node_daemon;
 use crate::summary::{self, Counts};
 
 /// A queue on a host.
@@ -50,8 +49,8 @@ pub struct Host {
     pub instances: Vec<Instance>,
     /// The GPUs that its settings count, and that its agent has not found.
     pub missing_gpus: u64,
-    /// It is up, and the node daemon that it has had does not run.
-    pub lacks_node_daemon: bool,
+    /// The fault of its node daemon. It is `None` for a host that is not up.
+    pub node_daemon: Option<node_daemon::Fault>,
 }
 
 /// One line of `qstat`: a running task, or some waiting tasks of a job.
@@ -108,16 +107,6 @@ pub struct Overview {
     /// The hosts whose own users clash with the cluster's accounts.
     pub clashes: Vec<String>,
     plan: Plan,
-}
-
-/// Whether a lock file exists, and no process holds it.
-fn is_free(path: &Path) -> Result<bool> {
-    let Some(file) = disk::optional(File::open(path).at("open", path))? else { return Ok(false) };
-    match file.try_lock_shared() {
-        Ok(()) => Ok(true),
-        Err(TryLockError::WouldBlock) => Ok(false),
-        Err(TryLockError::Error(error)) => Err(error).at("lock", path),
-    }
 }
 
 /// What the planner needs.
@@ -188,8 +177,7 @@ impl Overview {
                 .hosts
                 .get(&name)
                 .map_or(0, |host| missing_gpus(plan.settings.host(&name), &host.hardware));
-            let lacks_node_daemon = state == HostState::Up
-                && is_free(&layout.node_daemon_lock(&files::names::short_name(&name)))?;
+            let node_daemon = if state == HostState::Up { node_daemon::fault(&layout, &name)? } else { None };
             hosts.insert(
                 name,
                 Host {
@@ -199,7 +187,7 @@ impl Overview {
                     details: status.details,
                     instances: Vec::new(),
                     missing_gpus,
-                    lacks_node_daemon,
+                    node_daemon,
                 },
             );
         }

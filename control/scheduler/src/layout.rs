@@ -7,6 +7,7 @@
 //! clashes/HOST             empty: the host's own users clash with the cluster's accounts  (from its node daemon)
 //! config/                  queues.toml, hosts.toml, users.toml, scheduler.toml, machines.toml: see `plan::config::settings`
 //! config/failover.toml     timeouts and the notification command
+//! daemons/HOST             empty: the host's node daemon locks it, and touches it at each scan
 //! master/lock              0600: the active master's guarded lock
 //! master/active            the identity of the active master; replaced by rename every few seconds
 //! master/unsent/           0700: the mail about jobs that the mailer has not taken yet

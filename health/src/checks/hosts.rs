@@ -8,6 +8,7 @@ use files::shell::quote;
 use files::units::{self, quantity};
 use files::words::{counted, plain};
 use monitor::catalog::units_of;
+use monitor::node_daemon::Fault;
 use monitor::overview::Host;
 use queue::view::HostState;
 use wire::meta::ClusterStatus;
@@ -141,9 +142,12 @@ pub(super) fn check(seen: &Observation, thresholds: &Thresholds) -> Option<Repor
             // An elastic queue may have switched it off.
             HostState::Absent => {}
         }
-        if host.lacks_node_daemon {
-            let message =
-                format!("the node daemon on {name} does not run, so that host gets no new accounts");
+        if let Some(fault) = host.node_daemon {
+            let predicate = match fault {
+                Fault::Stopped => "does not run",
+                Fault::Hung => "hangs",
+            };
+            let message = format!("the node daemon on {name} {predicate}, so that host gets no new accounts");
             let restart = Remedy::restart("the node daemon", "brickyard-node", name);
             report.add(
                 Finding::warning(Kind::NotRunning, format!("{name}:node"), message).on(name).with([restart]),

@@ -15,6 +15,7 @@ use anyhow::{Context, Result};
 use files::Stop;
 use files::rollback::Rollbacks;
 use files::watch::{Changes, Interest, Watch};
+use ha::presence::Presence;
 
 use crate::exec::Exchange;
 use crate::inventory::{Inventory, Node};
@@ -55,6 +56,8 @@ pub struct Daemon {
     boot: Boot,
     /// Shows other processes that the daemon runs.
     lock: Option<File>,
+    /// Shows the health check, which any user can run, that the daemon makes progress.
+    entry: Option<Presence>,
     /// When the directories of nodes and users had last changed at the last successful sync.
     synced: Option<[SystemTime; 2]>,
     /// When the files of the host's users had last changed at the last sync.
@@ -94,6 +97,7 @@ impl Daemon {
             watch,
             boot,
             lock: None,
+            entry: None,
             synced: None,
             local_times: [None; 4],
             rollbacks: None,
@@ -122,6 +126,7 @@ impl Daemon {
         records::store(&site.boot(host), &self.boot)?;
         records::remove(&site.report(host))?;
         self.renew_lock()?;
+        self.renew_entry()?;
         self.rollbacks = Some(rollbacks);
         Ok(())
     }
@@ -134,6 +139,15 @@ impl Daemon {
     /// Takes the lock if it is free. It is free when the mount has lost it, or the previous boot's has run out.
     fn renew_lock(&mut self) -> Result<()> {
         self.lock = records::try_lock(&self.site.daemon_lock(&self.machine.host))?.or(self.lock.take());
+        Ok(())
+    }
+
+    /// After a failure, the next call enters again.
+    fn renew_entry(&mut self) -> Result<()> {
+        let mut entry = self.entry.take().map_or_else(|| self.site.enter_daemon(&self.machine.host), Ok)?;
+        entry.renew()?;
+        entry.touch()?;
+        self.entry = Some(entry);
         Ok(())
     }
 
@@ -186,6 +200,9 @@ impl Daemon {
         }
         if changes.scan || self.lock.is_none() {
             self.renew_lock()?;
+        }
+        if changes.scan {
+            self.renew_entry()?;
         }
         if changes.touches(&Dir::Commands) {
             for name in records::names(&self.site.commands())? {

@@ -238,6 +238,7 @@ impl<'a> Change<'a> {
                 site.disks(name),
                 site.boot(name),
                 site.clash_mark(name),
+                site.daemon_entry(name),
                 site.hold(name),
                 site.host_key(name),
                 site.node(name),

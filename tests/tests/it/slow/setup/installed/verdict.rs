@@ -81,8 +81,12 @@ fn a_late_backup_is_named_until_its_remedy_has_run() -> Result<()> {
 fn stopped_daemons_and_a_lost_quorum_are_named() -> Result<()> {
     let mut hosts = Fresh::installed(2, 0)?;
     hosts.sh("server1", "brickyard accept no_redundancy")?;
+    // Nagios runs its plugins as an ordinary user.
+    let as_user = "setpriv --reuid nobody --regid nogroup --clear-groups brickyard health hosts";
+    hosts.until("server1", as_user, "2 hosts up")?;
     hosts.sh("server2", "systemctl stop brickyard-node")?;
     until_findings(&mut hosts, "not_running:server2:node")?;
+    hosts.until("server1", as_user, "the node daemon on server2 does not run")?;
     hosts.run_at_once(
         &["server1", "server2"],
         "systemctl start brickyard-node; systemctl stop brickyard-agent",
