@@ -1,18 +1,19 @@
-//! What happens at a site, and what an administrator can know of it.
+//! The list of events, and those of disks, hosts, daemons and jobs.
 
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use brickyard_tests::fresh::Init;
 use brickyard_tests::hardware::Speed;
-use brickyard_tests::rot::flip_in;
 use rustix::process::Signal;
 
+use super::data::{self, DATA_DIR};
 use super::site::{MACHINES, SERVERS, Site};
+use super::trouble::{Step, Trouble, is_server};
+use super::workloads;
 
-const MINUTE: Duration = Duration::from_secs(60);
 const SETTINGS: &str = "/mnt/brickyard/.cluster/config/scheduler.toml";
 const MISTAKE: &str = "no such line";
-const DATA_DIR: &str = "$(findmnt -no TARGET --source /dev/sdb | tail -n 1)";
 
 #[derive(Debug, Clone, Copy)]
 pub enum Event {
@@ -42,67 +43,18 @@ pub enum Event {
     NodeDaemonIsStopped,
     RepairsArePaused,
     SettingIsMistyped,
-}
-
-/// A remedy that applies, with the manual work that its advice asks for.
-pub struct Step {
-    /// The start of the kind of its finding.
-    pub kind: &'static str,
-    /// A part of the advice.
-    pub advice: &'static str,
-    pub before: fn(&mut Site, &'static str) -> Result<()>,
-    /// It gets the command's output.
-    pub after: fn(&mut Site, &'static str, &str) -> Result<()>,
-}
-
-impl Step {
-    fn new(advice: &'static str) -> Step {
-        Step::with(advice, |_, _| Ok(()))
-    }
-
-    fn with(advice: &'static str, before: fn(&mut Site, &'static str) -> Result<()>) -> Step {
-        Step { kind: "", advice, before, after: |_, _, _| Ok(()) }
-    }
-}
-
-/// The result of an event.
-pub struct Trouble {
-    /// The kinds of finding that must appear.
-    pub named: Vec<&'static str>,
-    pub named_within: Duration,
-    /// Those that are true if they appear.
-    pub possible: Vec<&'static str>,
-    pub is_everywhere: bool,
-    pub steps: Vec<Step>,
-}
-
-impl Trouble {
-    fn new(named: &[&'static str], steps: impl IntoIterator<Item = Step>) -> Trouble {
-        Trouble {
-            named: named.to_vec(),
-            named_within: MINUTE,
-            possible: Vec::new(),
-            is_everywhere: false,
-            steps: steps.into_iter().collect(),
-        }
-    }
-
-    fn none() -> Trouble {
-        Trouble::new(&[], [])
-    }
-
-    /// The findings of a machine that does not answer.
-    pub fn of_silent_host(machine: &str) -> &'static [&'static str] {
-        if is_server(machine) {
-            &["host_down", "brick_down", "namespace_server_down"]
-        } else {
-            &["host_down"]
-        }
-    }
-}
-
-fn is_server(machine: &str) -> bool {
-    MACHINES[..SERVERS].contains(&machine)
+    NodeDaemonHangs,
+    MountCrashes,
+    QuorumIsLost,
+    TwoBricksStop,
+    AllCopiesRot,
+    ClusterFills,
+    PrologFails,
+    ServiceFails,
+    VmCrashes,
+    GpuIsLost,
+    BackupIsLate,
+    MirrorLags,
 }
 
 fn reset(site: &mut Site, machine: &'static str) -> Result<()> {
@@ -154,28 +106,6 @@ fn delete_largest(site: &mut Site, machine: &str, listed: &str) -> Result<()> {
     Ok(std::fs::remove_file(host.path(file))?)
 }
 
-/// Users read the flipped bits. The scrub that a week would bring is started at once.
-fn rot(site: &mut Site, server: &str, desk: &str) -> Result<Trouble> {
-    site.hosts.sh_as(
-        desk,
-        "ann",
-        "for n in $(seq 12); do seq -f 'rotten %g' 20000 >rot$n; done; sync rot*",
-    )?;
-    let dir = site.hosts.sh(server, &format!("echo {DATA_DIR}"))?;
-    ensure!(
-        flip_in(&site.hosts.machine(server)?.path(&dir), b"rotten 12345\n")? > 0,
-        "{dir} has none of the data"
-    );
-    site.hosts.sh_as(server, "ann", "for n in $(seq 6); do seq -f 'rotten %g' 20000 | cmp - rot$n; done")?;
-    site.hosts.sh(desk, "brickyard brick scrub --wait")?;
-    site.hosts.sh_as(
-        server,
-        "ann",
-        "for n in $(seq 12); do seq -f 'rotten %g' 20000 | cmp - rot$n; done; rm rot*",
-    )?;
-    Ok(Trouble::none())
-}
-
 fn remove(site: &mut Site, machine: &'static str) -> Result<Trouble> {
     site.hosts.power_off(machine)?;
     let remove = Step::new("If it is lost for good");
@@ -208,7 +138,7 @@ fn greedy_job(site: &mut Site, machine: &str, user: &str, options: &str, script:
 }
 
 impl Event {
-    pub const ALL: [Event; 26] = {
+    pub const ALL: [Event; 38] = {
         use Event::*;
         [
             DiskDies,
@@ -237,6 +167,18 @@ impl Event {
             NodeDaemonIsStopped,
             RepairsArePaused,
             SettingIsMistyped,
+            NodeDaemonHangs,
+            MountCrashes,
+            QuorumIsLost,
+            TwoBricksStop,
+            AllCopiesRot,
+            ClusterFills,
+            PrologFails,
+            ServiceFails,
+            VmCrashes,
+            GpuIsLost,
+            BackupIsLate,
+            MirrorLags,
         ]
     };
 
@@ -253,8 +195,15 @@ impl Event {
         match self {
             DiskDies | DiskRots | SystemDiskFills | LinkFails | DiskSlows | DiskFills | BrickHangs
             | NamespaceHangs | MasterHangs => &MACHINES[..SERVERS],
+            // These need an administrator's credential.
+            TwoBricksStop | ClusterFills | MirrorLags => &MACHINES[..SERVERS],
             _ => &MACHINES,
         }
+    }
+
+    /// The containers of a real systemd have no QEMU, and cannot be shown a GPU.
+    pub fn is_possible(self, init: Init) -> bool {
+        matches!(init, Init::Played) || !matches!(self, Event::VmCrashes | Event::GpuIsLost)
     }
 
     /// `desk` is a server other than `machine`.
@@ -265,14 +214,12 @@ impl Event {
                 site.disks[machine].kill();
                 Trouble::new(&["brick_down"], [Step::with("If its disk has failed", Site::swap_disk)])
             }
-            Event::DiskRots => rot(site, machine, desk)?,
+            Event::DiskRots => data::one_copy_rots(site, machine, desk)?,
             Event::DiskSlows => {
                 site.disks[machine]
                     .set_speed(Speed { seek: Duration::from_millis(500), bytes_per_second: 200_000 });
                 let steps = [Step::new("Ask whether"), Step::with("its disk stays slow", Site::swap_disk)];
-                // A disk counts as slow after it has been so for a minute.
                 Trouble {
-                    named_within: 2 * MINUTE,
                     // A master on any server can wait for that disk.
                     is_everywhere: true,
                     possible: vec!["brick_down"],
@@ -282,10 +229,7 @@ impl Event {
             Event::DiskFills => {
                 site.hosts.sh(machine, &format!("cd {DATA_DIR}; {}", fill_with_core(1)))?;
                 let delete = Step { after: delete_largest, ..Step::new("Delete files of other programs") };
-                Trouble {
-                    possible: vec!["metric", "repair_space_low"],
-                    ..Trouble::new(&["space_low"], [delete])
-                }
+                Trouble { possible: vec!["repair_space_low"], ..Trouble::new(&["space_low"], [delete]) }
             }
             Event::HostLosesPower => {
                 site.hosts.crash(machine)?;
@@ -365,7 +309,8 @@ impl Event {
                     after: delete_largest,
                     ..Step::new("Delete files of other programs")
                 };
-                Trouble::new(&["namespace_space_low", "metric"], [delete])
+                let list = Step::of("metric", "Delete files of other programs");
+                Trouble::new(&["namespace_space_low", "metric"], [list, delete])
             }
             Event::LinkFails => {
                 part_followers(site, desk)?;
@@ -392,6 +337,23 @@ impl Event {
                 site.hosts.sh(machine, &format!("echo '{MISTAKE}' >>{SETTINGS}"))?;
                 Trouble::new(&["configuration"], [Step { after: correct, ..Step::new("Correct the file") }])
             }
+            Event::NodeDaemonHangs => {
+                hang(site, machine, "brickyard-node", "not_running", "Restart the node daemon")?
+            }
+            Event::MountCrashes => {
+                site.hosts.sh(desk, "systemctl kill --signal=KILL /mnt/brickyard")?;
+                Trouble::outage(&["mount_down"], [Step::of("mount_down", "If its mount hangs")])
+            }
+            Event::QuorumIsLost => data::lose_quorum(site, desk)?,
+            Event::TwoBricksStop => data::stop_two_bricks(site, desk)?,
+            Event::AllCopiesRot => data::all_copies_rot(site, machine, desk)?,
+            Event::ClusterFills => data::fill_cluster(site, machine, desk)?,
+            Event::PrologFails => workloads::prolog_fails(site, machine, desk)?,
+            Event::ServiceFails => workloads::service_fails(site, machine)?,
+            Event::VmCrashes => workloads::vm_crashes(site, machine)?,
+            Event::GpuIsLost => workloads::gpu_is_lost(site, machine)?,
+            Event::BackupIsLate => workloads::backup_is_late(site, machine)?,
+            Event::MirrorLags => workloads::mirror_lags(site, machine)?,
             Event::RoomLosesPower => {
                 MACHINES.iter().try_for_each(|machine| site.hosts.crash(machine))?;
                 MACHINES.iter().try_for_each(|machine| site.hosts.boot(machine))?;

@@ -6,10 +6,13 @@
 //! 3. The printed remedies alone lead back to a healthy cluster.
 //! 4. If the verdict says that the cluster survives the loss of a machine, any one can be lost.
 
+mod data;
 mod events;
 mod operator;
 mod site;
+mod trouble;
 mod users;
+mod workloads;
 
 use anyhow::{Context, Result};
 use brickyard_tests::fresh::Init;
@@ -20,11 +23,11 @@ use events::Event;
 use site::Site;
 
 /// Each event comes once before any comes again.
-fn draw(rng: &mut Rng, count: u64) -> Vec<Event> {
+fn draw(rng: &mut Rng, count: u64, init: Init) -> Vec<Event> {
     let mut deck = Vec::new();
     let next = |_| {
         if deck.is_empty() {
-            deck.extend(Event::ALL);
+            deck.extend(Event::ALL.into_iter().filter(|event| event.is_possible(init)));
         }
         deck.swap_remove(rng.below(deck.len() as u64) as usize)
     };
@@ -38,7 +41,7 @@ pub fn live(init: Init) -> Result<()> {
     let mut rng = Rng::new(seed);
     let events = match std::env::var("BRICKYARD_YEAR") {
         Ok(names) => names.split(',').map(Event::named).collect::<Result<_>>()?,
-        Err(_) => draw(&mut rng, setting("BRICKYARD_YEAR_EVENTS", 3)?),
+        Err(_) => draw(&mut rng, setting("BRICKYARD_YEAR_EVENTS", 3)?, init),
     };
     let mut site = Site::new(rng, init)?;
     for (number, event) in (1..).zip(events) {

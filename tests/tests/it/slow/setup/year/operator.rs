@@ -1,18 +1,21 @@
 //! An administrator who reads `brickyard status`, knows what has happened to the hardware, and does only what is printed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use brickyard_tests::test_dir::sized;
 use serde_json::Value;
 
-use super::events::Trouble;
 use super::site::{MACHINES, Site};
+use super::trouble::{Step, Trouble};
 
+const NAMED_WITHIN: Duration = Duration::from_secs(60);
 const MEND_WITHIN: Duration = Duration::from_secs(240);
 /// What the loss of any part can cause: repairs, a master's failover, and daemons that lose their locks.
 const CONSEQUENCES: [&str; 4] = ["not_running", "replicas_missing", "no_redundancy", "master_down"];
+/// A stand-in that prints the host, the input and the command of each call, each with a NUL after it.
+const SSH: &str = r#"ssh() { printf '%s\0' "${1#root@}" "$(cat)" "${*:2}"; }"#;
 
 pub struct Operator<'a> {
     site: &'a mut Site,
@@ -75,7 +78,7 @@ impl<'a> Operator<'a> {
     pub fn notice(&mut self) -> Result<()> {
         let mut missing = BTreeSet::from_iter(self.trouble.named.iter().copied());
         // Only the soak tier has the machine to itself.
-        let limit = self.trouble.named_within * sized(3, 1)?;
+        let limit = NAMED_WITHIN * sized(3, 1)?;
         loop {
             let is_late = self.since.elapsed() > limit;
             self.look()?;
@@ -90,6 +93,9 @@ impl<'a> Operator<'a> {
 
     /// Checks that work goes on, and switches a further machine off if the verdict allows that.
     pub fn test_what_survives(&mut self) -> Result<()> {
+        if self.trouble.stops_work {
+            return Ok(());
+        }
         self.site.work.goes_on(&mut self.site.hosts, self.desk)?;
         self.look()?;
         if self.status["survives"]["hosts"].as_u64().unwrap_or(0) == 0 || self.site.rng.chance(50) {
@@ -106,8 +112,8 @@ impl<'a> Operator<'a> {
         hosts.boot(taken)
     }
 
-    /// Runs a remedy's command. `A | ssh root@HOST B` runs on two machines, and `HOST` is the event's.
-    fn run(&mut self, remedy: &Value) -> Result<String> {
+    /// Runs a remedy's command, and returns its output. `HOST` is the event's.
+    fn run(&mut self, remedy: &Value, exit_codes: &[i32]) -> Result<String> {
         let command = text(remedy, "command")
             .replace("DEVICE", "/dev/sdb")
             .replace("HOST", self.site.name_of(self.victim));
@@ -115,52 +121,54 @@ impl<'a> Operator<'a> {
         let machine =
             host.map_or(Some(self.desk), |host| self.site.machine_of(host)).context("the host is unknown")?;
         eprintln!("{:4} s  {} {machine}# {command}", self.since.elapsed().as_secs(), text(remedy, "advice"));
-        let Some((here, (host, there))) =
-            command.split_once(" | ssh root@").and_then(|(here, rest)| Some((here, rest.split_once(' ')?)))
-        else {
-            return self.site.hosts.sh(machine, &command);
+        let printed =
+            self.site.hosts.run(machine, &format!("{SSH}\n{command}"))?.exited_with(exit_codes)?.text();
+        for [host, input, there] in printed.split('\0').collect::<Vec<_>>().as_chunks().0 {
+            let machine = self.site.machine_of(host).context("the host is unknown")?;
+            self.site.hosts.sh(machine, &format!("echo {input} | {there}"))?;
+        }
+        Ok(printed)
+    }
+
+    /// Follows a step if its remedy is printed, and returns whether it was.
+    fn follow(&mut self, step: Step) -> Result<bool> {
+        let applies = |remedy: &&Value| {
+            let is_of_victim =
+                remedy["host"].as_str().is_none_or(|host| self.site.machine_of(host) == Some(self.victim));
+            (is_of_victim || self.trouble.is_everywhere) && text(remedy, "advice").contains(step.advice)
         };
-        let input = self.site.hosts.sh(machine, here)?;
-        self.site.hosts.sh(
-            self.site.machine_of(host).context("the host is unknown")?,
-            &format!("echo {input} | {there}"),
-        )
+        let findings =
+            list(&self.status, "findings").filter(|finding| text(finding, "kind").starts_with(step.kind));
+        let Some(remedy) = findings.flat_map(|finding| list(finding, "remedies")).find(applies).cloned()
+        else {
+            return Ok(false);
+        };
+        (step.before)(self.site, self.victim)?;
+        let printed = self.run(&remedy, step.exit_codes)?;
+        (step.after)(self.site, self.victim, &printed)?;
+        Ok(true)
     }
 
     /// Follows the remedies that apply, in their order, and waits until the cluster is healthy.
     pub fn mend(&mut self) -> Result<()> {
         let began = Instant::now();
-        let mut steps = std::mem::take(&mut self.trouble.steps).into_iter().peekable();
+        let mut steps = VecDeque::from(std::mem::take(&mut self.trouble.steps));
         while began.elapsed() < MEND_WITHIN {
             self.look()?;
             let is_healthy =
                 self.status["verdict"] == "healthy" && list(&self.status, "not_checked").next().is_none();
-            let Some(step) = steps.peek() else {
-                if is_healthy {
-                    return Ok(());
-                }
-                continue;
-            };
-            let is_of_victim = |remedy: &&Value| {
-                remedy["host"].as_str().is_none_or(|host| self.site.machine_of(host) == Some(self.victim))
-            };
-            let findings =
-                list(&self.status, "findings").filter(|finding| text(finding, "kind").starts_with(step.kind));
-            let remedies = findings.flat_map(|finding| list(finding, "remedies"));
-            let found = remedies
-                .filter(is_of_victim)
-                .find(|remedy| text(remedy, "advice").contains(step.advice))
-                .cloned();
-            if let Some(remedy) = found {
-                (step.before)(self.site, self.victim)?;
-                let printed = self.run(&remedy)?;
-                (step.after)(self.site, self.victim, &printed)?;
-                steps.next();
+            if is_healthy && steps.is_empty() {
+                return Ok(());
+            }
+            if let Some(step) = steps.front().copied().or(self.trouble.repeated)
+                && self.follow(step)?
+            {
+                steps.pop_front();
             }
         }
         let text = self.site.hosts.run(self.desk, "brickyard status")?.text();
-        match steps.next() {
-            Some(step) => bail!("no remedy says {:?}:\n{text}", step.advice),
+        match steps.front() {
+            Some(step) => bail!("no remedy of {:?} says {:?}:\n{text}", step.kind, step.advice),
             None => bail!("the remedies have not led to a healthy cluster:\n{text}"),
         }
     }

@@ -107,10 +107,12 @@ impl Site {
         eprintln!("== {event:?} on {victim}, seen from {desk}");
         let began = Instant::now();
         let trouble = event.happen(self, victim, desk)?;
+        let removal = trouble.removal;
         let mut operator = Operator::new(self, desk, victim, trouble);
         operator.notice()?;
         operator.test_what_survives()?;
         operator.mend()?;
+        self.hosts.sh(victim, removal)?;
         for machine in MACHINES {
             self.work
                 .goes_on(&mut self.hosts, machine)
