@@ -102,6 +102,8 @@ fn everything_works(guests: &[Stock; 2], when: &str) -> Result<()> {
         ensure!(below.ends_with("vdc"), "the brick is on {below}");
         let page = guest.sh(DASHBOARD)?;
         ensure!(page.contains(" 200 OK") && page.contains("Brickyard"), "{page}");
+        // Two dashboards can saturate an emulated core with their polling. The next boot starts this one again.
+        guest.sh("systemctl stop brickyard-dashboard")?;
     }
     for (guest, host) in guests.iter().zip([OTHER, NAME]) {
         let job = format!(
