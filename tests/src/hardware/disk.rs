@@ -307,6 +307,14 @@ struct Content {
     drive: Arc<Drive>,
 }
 
+impl Content {
+    /// Zeros take no memory.
+    fn write_zeros(&self, offset: u64, length: u64) -> std::io::Result<()> {
+        let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        Ok(rustix::fs::fallocate(&self.memory, punch, offset, length)?)
+    }
+}
+
 impl Filesystem for Content {
     fn getattr(&self, _: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
         let attributes = FileAttr {
@@ -367,7 +375,11 @@ impl Filesystem for Content {
         reply: ReplyWrite,
     ) {
         let served = self.drive.wait_for(Operation::Write(offset..offset + data.len() as u64));
-        match served.and_then(|()| self.memory.write_all_at(data, offset)) {
+        let store = |()| match data.iter().all(|byte| *byte == 0) {
+            true => self.write_zeros(offset, data.len() as u64),
+            false => self.memory.write_all_at(data, offset),
+        };
+        match served.and_then(store) {
             Ok(()) => reply.written(data.len() as u32),
             Err(_) => reply.error(Errno::EIO),
         }
@@ -392,8 +404,7 @@ impl Filesystem for Content {
         reply: ReplyEmpty,
     ) {
         let served = self.drive.wait_for(Operation::Write(offset..offset + length));
-        let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        match served.and_then(|()| Ok(rustix::fs::fallocate(&self.memory, punch, offset, length)?)) {
+        match served.and_then(|()| self.write_zeros(offset, length)) {
             Ok(()) => reply.ok(),
             Err(_) => reply.error(Errno::EIO),
         }

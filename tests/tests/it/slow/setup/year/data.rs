@@ -10,9 +10,11 @@ pub const DATA_DIR: &str = "$(findmnt -no TARGET --source /dev/sdb | tail -n 1)"
 /// With a second pool, each pool has findings of its own.
 const ADD_POOL: &str = "brickyard pool create second --copies 2";
 const REMOVE_POOL: &str = "brickyard pool remove second";
+pub const CHECK: Step =
+    Step { exit_codes: &[0, 1, 3, 4], ..Step::of("data_unavailable", "List the damaged files") };
 
 /// Flips a bit of each such text on a server's disk, and returns their number.
-fn flip(site: &mut Site, server: &str, text: &str) -> Result<usize> {
+pub fn flip(site: &mut Site, server: &str, text: &str) -> Result<usize> {
     let dir = site.hosts.sh(server, &format!("echo {DATA_DIR}"))?;
     flip_in(&site.hosts.machine(server)?.path(&dir), text.as_bytes())
 }
@@ -43,15 +45,14 @@ pub fn all_copies_rot(site: &mut Site, reader: &str, desk: &str) -> Result<Troub
     }
     let error = site.hosts.refusal(reader, "cat ~ann/doomed >/dev/null")?;
     ensure!(error.contains("Input/output error"), "{error}");
-    let check = Step { exit_codes: &[0, 1, 4], ..Step::of("data_unavailable", "List the damaged files") };
     let delete = |site: &mut Site, machine, listed: &str| {
         ensure!(listed.contains("/home/ann/doomed"), "the damaged file is not named:\n{listed}");
         site.hosts.sh(machine, "rm ~ann/doomed").map(drop)
     };
-    let first = Step { kind: "corrupt_block", after: delete, ..check };
+    let first = Step { kind: "corrupt_block", after: delete, ..CHECK };
     Ok(Trouble {
         is_everywhere: true,
-        repeated: Some(check),
+        repeated: Some(CHECK),
         ..Trouble::new(&["corrupt_block", "data_unavailable"], [first])
     })
 }
@@ -62,6 +63,10 @@ fn stop_on_other_servers(site: &mut Site, desk: &str, unit: &str) -> Result<()> 
     stopped.into_iter().try_for_each(|done| done.success().map(drop))
 }
 
+pub fn stop_other_bricks(site: &mut Site, desk: &str) -> Result<()> {
+    stop_on_other_servers(site, desk, &format!("brickyard-brick@$(basename {DATA_DIR})"))
+}
+
 pub fn lose_quorum(site: &mut Site, desk: &str) -> Result<Trouble> {
     stop_on_other_servers(site, desk, "brickyard-namespace")?;
     let steps = [Step::of("namespace_down", "Restart the namespace server")];
@@ -70,7 +75,7 @@ pub fn lose_quorum(site: &mut Site, desk: &str) -> Result<Trouble> {
 
 pub fn stop_two_bricks(site: &mut Site, desk: &str) -> Result<Trouble> {
     site.hosts.sh(desk, ADD_POOL)?;
-    stop_on_other_servers(site, desk, &format!("brickyard-brick@$(basename {DATA_DIR})"))?;
+    stop_other_bricks(site, desk)?;
     let restart = Step::of("brick_down", "Restart the brick");
     let steps = [
         Step::of("data_unavailable", "Bring back the bricks"),

@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use super::data::{self, DATA_DIR};
 use super::site::{MACHINES, SERVERS, Site};
 use super::trouble::{Step, Trouble, is_server};
-use super::workloads;
+use super::{background, workloads};
 
 const SETTINGS: &str = "/mnt/brickyard/.cluster/config/scheduler.toml";
 const MISTAKE: &str = "no such line";
@@ -55,6 +55,12 @@ pub enum Event {
     GpuIsLost,
     BackupIsLate,
     MirrorLags,
+    ConversionFails,
+    RebuildFails,
+    MergesStall,
+    SnapshotIsLate,
+    VmWaits,
+    ClockIsWrong,
 }
 
 fn reset(site: &mut Site, machine: &'static str) -> Result<()> {
@@ -138,7 +144,7 @@ fn greedy_job(site: &mut Site, machine: &str, user: &str, options: &str, script:
 }
 
 impl Event {
-    pub const ALL: [Event; 38] = {
+    pub const ALL: [Event; 44] = {
         use Event::*;
         [
             DiskDies,
@@ -179,6 +185,12 @@ impl Event {
             GpuIsLost,
             BackupIsLate,
             MirrorLags,
+            ConversionFails,
+            RebuildFails,
+            MergesStall,
+            SnapshotIsLate,
+            VmWaits,
+            ClockIsWrong,
         ]
     };
 
@@ -196,14 +208,17 @@ impl Event {
             DiskDies | DiskRots | SystemDiskFills | LinkFails | DiskSlows | DiskFills | BrickHangs
             | NamespaceHangs | MasterHangs => &MACHINES[..SERVERS],
             // These need an administrator's credential.
-            TwoBricksStop | ClusterFills | MirrorLags => &MACHINES[..SERVERS],
+            TwoBricksStop | ClusterFills | MirrorLags | ConversionFails | RebuildFails | SnapshotIsLate => {
+                &MACHINES[..SERVERS]
+            }
             _ => &MACHINES,
         }
     }
 
-    /// The containers of a real systemd have no QEMU, and cannot be shown a GPU.
+    /// The containers of a real systemd have neither QEMU nor libfaketime, and cannot be shown a GPU.
     pub fn is_possible(self, init: Init) -> bool {
-        matches!(init, Init::Played) || !matches!(self, Event::VmCrashes | Event::GpuIsLost)
+        matches!(init, Init::Played)
+            || !matches!(self, Event::VmCrashes | Event::VmWaits | Event::GpuIsLost | Event::ClockIsWrong)
     }
 
     /// `desk` is a server other than `machine`.
@@ -353,7 +368,13 @@ impl Event {
             Event::VmCrashes => workloads::vm_crashes(site, machine)?,
             Event::GpuIsLost => workloads::gpu_is_lost(site, machine)?,
             Event::BackupIsLate => workloads::backup_is_late(site, machine)?,
-            Event::MirrorLags => workloads::mirror_lags(site, machine)?,
+            Event::VmWaits => workloads::vm_waits(site, machine)?,
+            Event::ClockIsWrong => workloads::clock_is_wrong(site, machine)?,
+            Event::MirrorLags => background::mirror_lags(site, machine)?,
+            Event::ConversionFails => background::conversion_fails(site, desk)?,
+            Event::RebuildFails => background::rebuild_fails(site, machine, desk)?,
+            Event::MergesStall => background::merges_stall(site, desk)?,
+            Event::SnapshotIsLate => background::snapshot_is_late(site, machine)?,
             Event::RoomLosesPower => {
                 MACHINES.iter().try_for_each(|machine| site.hosts.crash(machine))?;
                 MACHINES.iter().try_for_each(|machine| site.hosts.boot(machine))?;

@@ -11,7 +11,8 @@ use super::site::{MACHINES, Site};
 use super::trouble::{Step, Trouble};
 
 const NAMED_WITHIN: Duration = Duration::from_secs(60);
-const MEND_WITHIN: Duration = Duration::from_secs(240);
+/// The blocks of a damaged file can outlast its deletion by two minutes.
+const MEND_WITHIN: Duration = Duration::from_secs(360);
 /// What the loss of any part can cause: repairs, a master's failover, and daemons that lose their locks.
 const CONSEQUENCES: [&str; 4] = ["not_running", "replicas_missing", "no_redundancy", "master_down"];
 /// A stand-in that prints the host, the input and the command of each call, each with a NUL after it.

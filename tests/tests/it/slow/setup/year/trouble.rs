@@ -19,15 +19,15 @@ pub struct Step {
 }
 
 impl Step {
-    pub fn new(advice: &'static str) -> Step {
+    pub const fn new(advice: &'static str) -> Step {
         Step::with(advice, |_, _| Ok(()))
     }
 
-    pub fn with(advice: &'static str, before: fn(&mut Site, &'static str) -> Result<()>) -> Step {
+    pub const fn with(advice: &'static str, before: fn(&mut Site, &'static str) -> Result<()>) -> Step {
         Step { kind: "", advice, exit_codes: &[0], before, after: |_, _, _| Ok(()) }
     }
 
-    pub fn of(kind: &'static str, advice: &'static str) -> Step {
+    pub const fn of(kind: &'static str, advice: &'static str) -> Step {
         Step { kind, ..Step::new(advice) }
     }
 }

@@ -1,13 +1,13 @@
-//! Events of the things that a site adds to its cluster: a prolog, a service, VMs, GPUs, a backup and a mirror.
+//! Events of the things that a site adds to its cluster: a prolog, a service, VMs, GPUs, a backup and a second mount.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 
 use super::site::Site;
 use super::trouble::{Step, Trouble};
 
 /// A site's scripts fail on a host that has this file.
 const BROKEN: &str = "/var/tmp/broken";
-const MIRROR: &str = "brickyard mirror /mnt/brickyard/project /mnt/brickyard/mirror --alert-after";
+const REMOVE_VM: &str = "brickyard vm stop --force db; brickyard vm delete db; brickyard image delete empty";
 const HOSTS_FILE: &str = "/mnt/brickyard/.cluster/config/hosts.toml";
 /// `card N` shows the agent a GPU. Its device opens like `/dev/full`.
 const CARD: &str = r#"card() {
@@ -43,23 +43,31 @@ pub fn service_fails(site: &mut Site, machine: &str) -> Result<Trouble> {
     })
 }
 
-/// Starts the VM `db`, whose disk is empty.
-fn run_vm(site: &mut Site, machine: &str) -> Result<()> {
-    let run = format!(
+/// The script that starts the VM `db`, whose disk is empty.
+fn run_vm(host: &str) -> String {
+    format!(
         "truncate -s 1M empty; brickyard image import empty --raw --name empty
-         brickyard vm run empty --name db --memory 64M --network none --host {}",
-        site.name_of(machine)
-    );
-    site.hosts.sh(machine, &run).map(drop)
+         brickyard vm run empty --name db --memory 64M --network none --host {host}"
+    )
 }
 
 pub fn vm_crashes(site: &mut Site, machine: &str) -> Result<Trouble> {
-    run_vm(site, machine)?;
-    site.hosts.sh(machine, "kill -KILL $(pgrep --ns $$ --nslist uts '^qemu-system')")?;
-    Ok(Trouble {
-        removal: "brickyard vm stop --force db; brickyard vm delete db; brickyard image delete empty",
-        ..Trouble::new(&["vm_failed"], [Step::new("Start the VM again")])
-    })
+    let run = run_vm(site.name_of(machine));
+    site.hosts.sh(machine, &format!("{run}; kill -KILL $(pgrep --ns $$ --nslist uts '^qemu-system')"))?;
+    Ok(Trouble { removal: REMOVE_VM, ..Trouble::new(&["vm_failed"], [Step::new("Start the VM again")]) })
+}
+
+/// The VM's only host is out of service.
+pub fn vm_waits(site: &mut Site, machine: &str) -> Result<Trouble> {
+    let host = site.name_of(machine);
+    let script = format!("brickyard qmod -d '*@{host}'; {{ {} --wait; }} >/dev/null 2>&1 &", run_vm(host));
+    site.hosts.sh(machine, &script)?;
+    let enable = |site: &mut Site, machine, shown: &str| {
+        ensure!(shown.contains("disabled"), "the cause is not named:\n{shown}");
+        site.hosts.sh(machine, &format!("brickyard qmod -e '*@{}'", site.name_of(machine))).map(drop)
+    };
+    let show = Step { after: enable, ..Step::of("vm_waits", "Show the cause") };
+    Ok(Trouble { removal: REMOVE_VM, ..Trouble::new(&["vm_waits"], [show]) })
 }
 
 /// The host has two cards in its settings, and one after a restart of its agent.
@@ -83,13 +91,17 @@ pub fn backup_is_late(site: &mut Site, machine: &str) -> Result<Trouble> {
     Ok(Trouble::new(&["backup_late"], [Step::new("Run it again"), Step::new("no longer in use")]))
 }
 
-pub fn mirror_lags(site: &mut Site, machine: &str) -> Result<Trouble> {
-    let start = format!(
-        "cd /mnt/brickyard
-         for dir in project mirror; do [ -e $dir ] || {{ mkdir $dir; brickyard volume create $dir; }}; done
-         seq 20000 >project/data; {MIRROR} 2s"
-    );
-    site.hosts.sh(machine, &start)?;
-    let run = |site: &mut Site, machine, _: &str| site.hosts.sh(machine, &format!("{MIRROR} 1d")).map(drop);
-    Ok(Trouble::new(&["mirror_lag"], [Step { after: run, ..Step::new("Run the mirror again") }]))
+/// A second mount has the wrong clock, because all hosts share the kernel's. A stand-in for `timedatectl` corrects it.
+pub fn clock_is_wrong(site: &mut Site, machine: &str) -> Result<Trouble> {
+    let script = r#"echo +120 >/srv/clock; mkdir /mnt/second
+        printf '#!/bin/sh\n[ "$*" = "set-ntp true" ] && echo +0 >/srv/right && mv /srv/right /srv/clock\n' |
+          install /dev/stdin /usr/local/bin/timedatectl
+        LD_PRELOAD=$(ls /usr/lib/*/faketime/libfaketimeMT.so.1) FAKETIME_TIMESTAMP_FILE=/srv/clock FAKETIME_NO_CACHE=1 \
+          FAKETIME_DONT_FAKE_MONOTONIC=1 mount.brickyard $(findmnt -sno SOURCE /mnt/brickyard) /mnt/second \
+          -o cred=/etc/brickyard/client.cred"#;
+    site.hosts.sh(machine, script)?;
+    Ok(Trouble {
+        removal: "umount /mnt/second; rmdir /mnt/second",
+        ..Trouble::new(&["clock_skew"], [Step::new("Synchronize the clock")])
+    })
 }
