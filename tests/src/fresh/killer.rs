@@ -24,7 +24,8 @@ case $(sed -n "$(grep -cxF -- "$name $*" /srv/tries)p" /srv/moments)-$name in
   during-*|after-*) $name "$@";;
   *) exec $name "$@";;
 esac
-kill -9 $PPID
+# The parent of an orphan is a process outside this host.
+[ ! /proc/$PPID/ns/uts -ef /proc/self/ns/uts ] || kill -9 $PPID
 END
 chmod +x killer
 for name in systemctl mkfs.ext4 mkdir mount umount rm cp find chmod; do ln -s ../killer killers/$name; done
