@@ -32,10 +32,20 @@ pub fn find_all(path: &Path, needle: &[u8]) -> Result<Vec<u64>> {
 /// Flips one bit of every occurrence of `needle` in a brick's data; how many there were. More
 /// than one is possible: a block that was replaced keeps its old bytes until it is used again.
 pub fn flip_in(brick: &Path, needle: &[u8]) -> Result<usize> {
+    flip_in_files(brick, "", needle)
+}
+
+/// The same, but the journal stays intact. A brick with a damaged journal does not start again.
+pub fn flip_in_blocks(brick: &Path, needle: &[u8]) -> Result<usize> {
+    flip_in_files(brick, "data.", needle)
+}
+
+fn flip_in_files(brick: &Path, prefix: &str, needle: &[u8]) -> Result<usize> {
     let mut flipped = 0;
     for entry in std::fs::read_dir(brick)? {
-        let path = entry?.path();
-        if !path.is_file() {
+        let entry = entry?;
+        let path = entry.path();
+        if !path.is_file() || !entry.file_name().to_string_lossy().starts_with(prefix) {
             continue;
         }
         let file = File::options().read(true).write(true).open(&path)?;

@@ -1,7 +1,7 @@
 //! Events that damage data, or make it unavailable.
 
 use anyhow::{Result, ensure};
-use brickyard_tests::rot::flip_in;
+use brickyard_tests::rot::flip_in_blocks;
 
 use super::site::{MACHINES, SERVERS, Site};
 use super::trouble::{Step, Trouble};
@@ -16,7 +16,7 @@ pub const CHECK: Step =
 /// Flips a bit of each such text on a server's disk, and returns their number.
 pub fn flip(site: &mut Site, server: &str, text: &str) -> Result<usize> {
     let dir = site.hosts.sh(server, &format!("echo {DATA_DIR}"))?;
-    flip_in(&site.hosts.machine(server)?.path(&dir), text.as_bytes())
+    flip_in_blocks(&site.hosts.machine(server)?.path(&dir), text.as_bytes())
 }
 
 /// Users read the flipped bits. The scrub that a week would bring is started at once.
