@@ -209,6 +209,11 @@ async fn lasting_failure_is_reported_with_its_reason() {
     .await;
     assert_eq!(failed.failures, [(file, "no space".to_owned())]);
     assert_eq!(cluster.status().await.jobs.conversions_failed, 1);
+    // `class status` lists what the cluster's status counts, although the file is not cold by its age.
+    let by_age = TreeScan { cursor: TreeCursor::at(file), action: ScanAction::Count, cold_until: None };
+    let reply = cluster.request(ClusterRequest::ScanTree(Added(by_age))).await;
+    let Ok(ClusterReply::TreeScanned(Added(page))) = reply else { panic!("{reply:?}") };
+    assert_eq!(page.counts.failures, failed.failures);
     assert_eq!(counts(&cluster, file, ScanAction::Retry).await.failed.files, 0);
     worker.report(worker.next_job().await.id, DONE).await;
     assert_eq!(client.pool_of(file).await, ARCHIVE);

@@ -99,8 +99,11 @@ impl Examiner<'_> {
         } else if let Some(plan) = &verdict.plan {
             self.advance((ino, &inode), &verdict, plan)?
         } else {
-            self.findings.counts.placed += file;
             // Its conversion may have failed for a command that treats it as cold.
+            match self.lasting_failure(ino) {
+                Some(reason) => self.count_failure(ino, file, reason),
+                None => self.findings.counts.placed += file,
+            }
             if self.jobs.attempts.lock().files.contains_key(&ino) {
                 Examined::Pending
             } else {
