@@ -59,6 +59,13 @@ pub fn rebuild_fails(site: &mut Site, victim: &str, desk: &str) -> Result<Troubl
     Ok(with_damage("brick_down", [swap, delete]).or(&["rebuild_failed"]))
 }
 
+/// `diagnosis` is the remedy of the finding `named`. The bricks are restarted after it.
+fn without_two_bricks(named: &'static str, diagnosis: Step) -> Trouble {
+    let restart = Step::of("brick_down", "Restart the brick");
+    let trouble = Trouble::outage(&[named], [diagnosis, restart, restart]);
+    trouble.or(&["data_unavailable", "brick_down", "filesystem_full", "merges_stalled"])
+}
+
 /// The bricks are down when the merges begin, two minutes after the deletion of a snapshot.
 pub fn merges_stall(site: &mut Site, desk: &str) -> Result<Trouble> {
     let script =
@@ -69,9 +76,7 @@ pub fn merges_stall(site: &mut Site, desk: &str) -> Result<Trouble> {
     data::stop_other_bricks(site, desk)?;
     site.hosts.sh(desk, "sleep 80")?;
     let check = Step { exit_codes: &[0, 1, 2, 4], ..Step::of("merges_stalled", "Remove that cause") };
-    let restart = Step::of("brick_down", "Restart the brick");
-    let trouble = Trouble::outage(&["merges_stalled"], [check, restart, restart]);
-    Ok(trouble.or(&["data_unavailable", "brick_down", "filesystem_full"]))
+    Ok(without_two_bricks("merges_stalled", check))
 }
 
 fn run_mirror(site: &mut Site, machine: &str, _shown: &str) -> Result<()> {
@@ -83,18 +88,18 @@ pub fn mirror_lags(site: &mut Site, machine: &str) -> Result<Trouble> {
     Ok(Trouble::new(&["mirror_lag"], [Step { after: run_mirror, ..Step::new("Run the mirror again") }]))
 }
 
-/// The kernel kills a mirror at its first large file, and the target's schedule waits for the end of that run.
-pub fn snapshot_is_late(site: &mut Site, machine: &str) -> Result<Trouble> {
-    let script = format!(
-        "{VOLUMES}; {MIRROR} 1d; seq 30000 >project/$RANDOM; ! prlimit --fsize=50000 --core=0 {MIRROR} 1d
-         brickyard snapshot schedule mirror minutely=2"
-    );
-    site.hosts.sh(machine, &script)?;
+/// The bricks stay down for so long that a mount's unwritten data holds up a schedule.
+pub fn snapshot_is_late(site: &mut Site, desk: &str) -> Result<Trouble> {
+    site.hosts.sh(desk, VOLUMES)?;
+    data::stop_other_bricks(site, desk)?;
+    let script = "cd /mnt/brickyard; for n in $(seq 20); do seq 20000 >project/late$n 2>/dev/null & done
+        sleep 10; brickyard snapshot schedule project minutely=2";
+    site.hosts.sh(desk, script)?;
     // A snapshot is late after five minutes, and one script may take three.
-    (0..3).try_for_each(|_| site.hosts.sh(machine, "sleep 110").map(drop))?;
-    let ask = Step { exit_codes: &[1], after: run_mirror, ..Step::new("see why that fails") };
+    (0..2).try_for_each(|_| site.hosts.sh(desk, "sleep 150").map(drop))?;
+    let ask = Step { exit_codes: &[1], ..Step::of("snapshot_late", "see why that fails") };
     Ok(Trouble {
-        removal: "brickyard snapshot schedule /mnt/brickyard/mirror off",
-        ..Trouble::new(&["snapshot_late"], [ask])
+        removal: "brickyard snapshot schedule /mnt/brickyard/project off",
+        ..without_two_bricks("snapshot_late", ask)
     })
 }

@@ -374,7 +374,7 @@ impl Event {
             Event::ConversionFails => background::conversion_fails(site, desk)?,
             Event::RebuildFails => background::rebuild_fails(site, machine, desk)?,
             Event::MergesStall => background::merges_stall(site, desk)?,
-            Event::SnapshotIsLate => background::snapshot_is_late(site, machine)?,
+            Event::SnapshotIsLate => background::snapshot_is_late(site, desk)?,
             Event::RoomLosesPower => {
                 MACHINES.iter().try_for_each(|machine| site.hosts.crash(machine))?;
                 MACHINES.iter().try_for_each(|machine| site.hosts.boot(machine))?;
