@@ -35,7 +35,7 @@ pub fn flip_in(brick: &Path, needle: &[u8]) -> Result<usize> {
     flip_in_files(brick, "", needle)
 }
 
-/// The same, but the journal stays intact. A brick with a damaged journal does not start again.
+/// Flips bits as [`flip_in`] does, but leaves the journal intact. A brick with a damaged journal does not start again.
 pub fn flip_in_blocks(brick: &Path, needle: &[u8]) -> Result<usize> {
     flip_in_files(brick, "data.", needle)
 }
