@@ -178,8 +178,8 @@ pub struct Config {
     pub brick_grace: Duration,
     /// The interval at which the deadlines of bricks and sessions are checked. Default 100 ms.
     pub tick: Duration,
-    /// A tick that is this late means that the process stalled. The leader then extends all deadlines by the delay,
-    /// so that it does not declare every brick and session dead. Default 1 s.
+    /// A tick that is this late means that the process stalled or had no quorum. The leader then extends all deadlines by
+    /// the delay, so that it does not declare every brick and session dead. Default 1 s.
     pub stall: Duration,
     /// The time in which a registering brick must reply at its own address. Default 1 s.
     pub callback_timeout: Duration,

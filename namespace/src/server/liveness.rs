@@ -1,7 +1,11 @@
 //! The loop that checks the deadlines of bricks and sessions at every tick.
 //!
-//! 1. If the process does not run for longer than a tick plus `stall`, it could receive no heartbeat, so the loop extends
-//!    all deadlines. Time that the loop spends on its own work is not a stall (`slow_work_is_not_a_stall`).
+//! A server is stalled while its process does not run, or while it has no quorum. It accepts no heartbeat and no renewal
+//! in that time.
+//!
+//! 1. A stall that is longer than a tick plus `stall` extends all deadlines (`sessions_survive_the_loss_of_the_quorum`,
+//!    `bricks_survive_the_loss_of_the_quorum`).
+//! 2. Time that the loop spends on its own work is not a stall (`slow_work_is_not_a_stall`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,16 +15,16 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use tracing::warn;
 
 use crate::bricks::loops::failure_detector::{declare_dead, resolve_partitions};
-use crate::coherence::loops::eviction::{evict_for_broken_locks, evict_unresponsive};
+use crate::coherence::loops::eviction::{evict_for_broken_locks, evict_unresponsive, extend_deadlines};
 use crate::context::stop::{Stop, stopped};
 use crate::server::namespace::Namespace;
 
 /// The interval at which the high-water marks of the bricks' journals are recorded.
 const HIGH_WATER_PERIOD: Duration = Duration::from_secs(10);
 
-/// Detects stalls of this process.
+/// Detects stalls of this server.
 struct StallDetector {
-    /// The last time at which the process certainly ran.
+    /// The last time at which the server certainly ran and had a quorum.
     last: Instant,
     /// The total duration of the stalls for which the deadlines have not been extended yet.
     stalled: Duration,
@@ -31,7 +35,7 @@ impl StallDetector {
         Self { last: now, stalled: Duration::ZERO }
     }
 
-    /// Records that the process runs. It should do so at every `tick`.
+    /// Records that the server runs and has a quorum. It should do so at every `tick`.
     fn beat(&mut self, now: Instant, tick: Duration, stall: Duration) {
         let late = now.saturating_duration_since(self.last).saturating_sub(tick);
         self.last = self.last.max(now);
@@ -56,7 +60,9 @@ async fn keep_beating(namespace: &Namespace, detector: &Mutex<StallDetector>) {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        detector.lock().beat(Instant::now(), namespace.ctx.config.tick, namespace.ctx.config.stall);
+        if namespace.ctx.log.read_lease().await.is_ok() {
+            detector.lock().beat(Instant::now(), namespace.ctx.config.tick, namespace.ctx.config.stall);
+        }
     }
 }
 
@@ -70,6 +76,9 @@ async fn check_deadlines(namespace: &Arc<Namespace>, detector: &Mutex<StallDetec
             _ = ticks.tick() => {}
             () = namespace.ctx.liveness_check.notified() => {}
         }
+        if namespace.ctx.log.read_lease().await.is_err() {
+            continue;
+        }
         let now = Instant::now();
         let late = {
             let mut detector = detector.lock();
@@ -78,9 +87,12 @@ async fn check_deadlines(namespace: &Arc<Namespace>, detector: &Mutex<StallDetec
             std::mem::take(&mut detector.stalled)
         };
         if !late.is_zero() {
-            warn!(late_ms = late.as_millis() as u64, "this process stalled; deadlines are extended");
-            namespace.bricks.heartbeats().extend(late);
-            namespace.coherence.sessions().extend(late);
+            warn!(
+                late_ms = late.as_millis() as u64,
+                "this process stalled or had no quorum; deadlines are extended"
+            );
+            namespace.bricks.heartbeats().extend(late, now);
+            extend_deadlines(&namespace.coherence, late, now);
         }
         if namespace.ctx.is_rolled_back() {
             namespace.adopt_if_due().await;

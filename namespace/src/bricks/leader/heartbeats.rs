@@ -11,8 +11,8 @@
 //!    (`flapping_brick_is_quarantined`).
 //! 5. An incarnation gets no right to serve from the moment it is found dead, even before the map shows that. It would
 //!    otherwise answer reads while its chains continue without it (`brick_stays_condemned_until_it_registers`).
-//! 6. A leader without a quorum accepts no heartbeat, so no deadline expires in that time
-//!    (`reprieve_extends_deadlines`).
+//! 6. Time in which the leader could accept no heartbeat does not count against a brick
+//!    (`stall_extends_only_the_deadlines_from_before_it`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
@@ -346,17 +346,12 @@ impl Heartbeats {
         self.record.get(&brick).is_some_and(|record| record.condemned == Some(boot))
     }
 
-    /// Gives every brick at least half of `dead_after` from now, because this server cannot accept heartbeats.
-    pub fn reprieve(&mut self, now: Instant) {
+    /// Postpones all deadlines by the duration of a stall that has just ended (invariant 6).
+    pub fn extend(&mut self, by: Duration, now: Instant) {
         for record in self.record.values_mut() {
-            record.deadline = record.deadline.map(|deadline| deadline.max(now + self.dead_after / 2));
-        }
-    }
-
-    /// Postpones all deadlines by the duration of a stall of this process.
-    pub fn extend(&mut self, by: Duration) {
-        for record in self.record.values_mut() {
-            record.deadline = record.deadline.map(|d| d + by);
+            let has_reported = record.last_heartbeat.is_some();
+            let latest = now + if has_reported { self.dead_after } else { self.grace };
+            record.deadline = record.deadline.map(|deadline| latest.min(deadline + by).max(deadline));
             record.down_since = record.down_since.map(|since| since + by);
         }
     }
@@ -492,7 +487,7 @@ mod tests {
             heartbeats.nearly_expired(&map, start + ms(5900)),
             BTreeSet::from([BrickId(0), BrickId(1)])
         );
-        heartbeats.extend(ms(1000));
+        heartbeats.extend(ms(1000), start + ms(5900));
         assert!(heartbeats.expired(&map, start + ms(5999)).is_empty());
         assert_eq!(heartbeats.expired(&map, start + ms(7499)), [(BrickId(1), BootId(1))]);
         assert_eq!(heartbeats.expired(&map, start + ms(7500)).len(), 2);
@@ -516,21 +511,18 @@ mod tests {
         assert!(!heartbeats.is_condemned(brick, boot));
     }
 
-    /// Invariant 6. The reprieve shortens no deadline.
+    /// Invariant 6.
     #[test]
-    fn reprieve_extends_deadlines() {
+    fn stall_extends_only_the_deadlines_from_before_it() {
         let (mut heartbeats, map, start) = (Heartbeats::new(DEAD, GRACE), map(), Instant::now());
-        heartbeats.record_heartbeat(BrickId(0), BootId(1), MapEpoch(1), BrickReport::default(), start);
-        heartbeats.record_heartbeat(
-            BrickId(1),
-            BootId(1),
-            MapEpoch(1),
-            BrickReport::default(),
-            start + ms(1000),
-        );
-        heartbeats.reprieve(start + ms(2000));
-        assert!(heartbeats.expired(&map, start + ms(3249)).is_empty());
-        assert_eq!(heartbeats.expired(&map, start + ms(3250)), [(BrickId(0), BootId(1))]);
+        let (stall, report) = (ms(60_000), BrickReport::default);
+        let now = start + ms(1000) + stall;
+        heartbeats.record_heartbeat(BrickId(0), BootId(1), MapEpoch(1), report(), start);
+        heartbeats.record_heartbeat(BrickId(1), BootId(1), MapEpoch(1), report(), now);
+        heartbeats.extend(stall, now);
+        assert!(heartbeats.expired(&map, start + stall + DEAD - ms(1)).is_empty());
+        assert_eq!(heartbeats.expired(&map, start + stall + DEAD), [(BrickId(0), BootId(1))]);
+        assert_eq!(heartbeats.expired(&map, now + DEAD).len(), 2);
     }
 
     /// The leader awaits a heartbeat from the current incarnation of each live brick.

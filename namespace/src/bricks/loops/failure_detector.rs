@@ -64,12 +64,6 @@ pub(crate) async fn declare_dead(bricks: &Bricks, now: Instant) {
         sleep(SAME_FAILURE_WINDOW).await;
         ended.extend(self::ended(bricks).await);
     }
-    let any_overdue = !bricks.leader.heartbeats.lock().nearly_expired(&bricks.ctx.map(), now).is_empty();
-    if any_overdue && bricks.ctx.log.read_lease().await.is_err() {
-        // This server is the one that is partitioned.
-        bricks.leader.heartbeats.lock().reprieve(Instant::now());
-        return;
-    }
     let map = bricks.ctx.map();
     let mut dead = ended.clone();
     {

@@ -244,23 +244,10 @@ impl Sessions {
         self.live.iter().filter(|(_, live)| is_due(live)).map(|(session, _)| *session).collect()
     }
 
-    /// Whether any session has not been renewed for half of its time to live.
-    pub fn is_any_overdue(&self, now: Instant) -> bool {
-        self.live.values().any(|live| self.is_past_ttl(live, now + self.ttls.of(live.class) / 2))
-    }
-
-    /// Leaves every session at least half of its time to live, because the leader can accept no renewals now.
-    pub fn reprieve(&mut self, now: Instant) {
+    /// Extends every session by the length of a stall that has just ended. One that was renewed since gains nothing.
+    pub fn extend(&mut self, by: Duration, now: Instant) {
         for live in self.live.values_mut() {
-            let half = self.ttls.of(live.class) / 2;
-            live.renewed += now.saturating_duration_since(live.renewed).saturating_sub(half);
-        }
-    }
-
-    /// Extends every session by the length of a stall of this process, in which it accepted no renewals.
-    pub fn extend(&mut self, by: Duration) {
-        for live in self.live.values_mut() {
-            live.renewed += by;
+            live.renewed = now.min(live.renewed + by);
         }
     }
 
@@ -314,7 +301,7 @@ mod tests {
             "the HA class has a shorter time to live"
         );
         sessions.ended(SessionId(3));
-        sessions.extend(Duration::from_secs(1));
+        sessions.extend(Duration::from_secs(1), start + TTL);
         assert!(sessions.due_for_eviction(start + TTL, MAX_SILENCE).is_empty());
         sessions.ended(SessionId(1));
         assert_eq!(sessions.renew(SessionId(1), later, None), None);

@@ -1,5 +1,7 @@
 //! Evicts sessions that are unresponsive or keep a broken lock. [`crate::server::liveness`] runs both checks at every tick.
 
+use std::time::Duration;
+
 use tokio::time::Instant;
 use tracing::{info, warn};
 use wire::id::SessionId;
@@ -7,6 +9,14 @@ use wire::id::SessionId;
 use crate::coherence::Coherence;
 use crate::coherence::replicated::locks;
 use crate::command::Op;
+
+/// Postpones both checks by the duration of a stall that has just ended.
+pub(crate) fn extend_deadlines(coherence: &Coherence, by: Duration, now: Instant) {
+    coherence.leader.sessions.lock().extend(by, now);
+    for recalled_at in coherence.leader.broken_locks.lock().values_mut() {
+        *recalled_at = now.min(*recalled_at + by);
+    }
+}
 
 /// Evicts the sessions that have not released a broken lock within `recall_grace`.
 pub(crate) async fn evict_for_broken_locks(coherence: &Coherence, now: Instant) {
@@ -48,12 +58,6 @@ async fn end(coherence: &Coherence, session: SessionId) {
 /// Revokes the delegations of unresponsive sessions, or evicts the sessions, as [`crate::coherence::leader::sessions`]
 /// decides.
 pub(crate) async fn evict_unresponsive(coherence: &Coherence, now: Instant) {
-    let is_any_overdue = coherence.leader.sessions.lock().is_any_overdue(now);
-    if is_any_overdue && coherence.ctx.log.read_lease().await.is_err() {
-        // This server has lost its quorum and accepts no renewals, so the sessions are not at fault.
-        coherence.leader.sessions.lock().reprieve(Instant::now());
-        return;
-    }
     let revoked = coherence.leader.sessions.lock().take_revocations(now);
     for session in revoked {
         info!(%session, "revoking the delegations of a session that was not renewed in time");

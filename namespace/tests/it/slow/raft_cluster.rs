@@ -262,6 +262,49 @@ async fn sessions_survive_the_loss_of_the_quorum() {
     assert!(matches!(caller.cluster(renewal).await, Ok(ClusterReply::Renewed { .. })));
 }
 
+/// A brick's process ends with two servers, so the leader's verdict on it waits for the quorum. The other brick's
+/// heartbeats are rejected meanwhile, and that must not count against it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bricks_survive_the_loss_of_the_quorum() {
+    const DEAD_AFTER: Duration = Duration::from_secs(8);
+    let mut servers = RaftCluster::new(3, |_| {}).await;
+    for server in 0..3 {
+        servers.kill(server).await;
+        servers.configs[server].brick_dead_after = DEAD_AFTER;
+        servers.start(server).await;
+    }
+    let heartbeat = |brick| {
+        let (brick, map, report) = (BrickId(brick), MapEpoch(0), BrickReport::default());
+        ClusterRequest::Heartbeat { brick, boot: BootId(1), map, fingerprint: None, report }
+    };
+    let mut processes = Vec::new();
+    for brick in 0..2 {
+        let handler = Typed::<BrickProtocol, _>::handler(Arc::new(FakeBrick::new(brick)));
+        let net = net(&servers.authority, &servers.hub, Role::Brick, 8 + brick as u8);
+        let serving = net.serve(&Endpoint::Memory(0), Service::Brick, handler).await.unwrap();
+        let caller = servers.program(Role::Admin, 20 + brick as u8, wire::version::PROTOCOL_VERSION);
+        let added = ClusterRequest::AddBricks(vec![registration(brick, 1, serving.endpoint())]);
+        caller.cluster(added).await.unwrap();
+        caller.cluster(heartbeat(brick)).await.unwrap();
+        processes.push((net, serving, caller));
+    }
+    let leader = servers.leader().await;
+    for other in (0..3).filter(|other| *other != leader) {
+        servers.kill(other).await;
+    }
+    drop(processes.pop());
+    sleep(DEAD_AFTER + Duration::from_secs(1)).await;
+    servers.start((leader + 1) % 3).await;
+    let is_alive = async |brick| match servers.admin.cluster(ClusterRequest::Status).await {
+        Ok(ClusterReply::Status(status)) => status.map.is_alive(BrickId(brick)),
+        other => panic!("{other:?}"),
+    };
+    until("the ended brick is dead", async || (!is_alive(1).await).then_some(())).await;
+    // Several checks of the deadlines.
+    sleep(Duration::from_millis(500)).await;
+    assert!(is_alive(0).await);
+}
+
 /// The last of three servers, leader or not, answers only requests that explicitly allow stale data. It stops
 /// answering them when the quorum returns.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
