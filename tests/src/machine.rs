@@ -264,6 +264,7 @@ impl Machine {
                 None if service.runs() => {}
                 Some(Some(0 | 78)) => ended.push(unit.clone()),
                 _ => {
+                    eprintln!("{} has failed: {}", service.name(), service.log().tail(1));
                     self.starting.insert(unit.clone(), listen(&self.dir, unit)?);
                     service.spawn()?;
                 }
@@ -285,9 +286,15 @@ impl Machine {
         service.signal(Signal::TERM)?;
         // As systemd does, so that a stopped process gets the signal.
         service.signal(Signal::CONT)?;
-        // A server that was removed from the cluster ends by itself, with 78.
+        // The signal can meet a daemon that is ending by itself: with 1 if it has lost its lock or cannot get it, and with 78
+        // if it was removed from the cluster. systemd's stop succeeds then too.
         let code = service.ended_with()?;
-        ensure!([0, 78].contains(&code), "{unit} ended with exit code {code} after SIGTERM");
+        let outcome =
+            format!("{unit} ended with exit code {code} after SIGTERM:\n{}", service.log().tail(10));
+        ensure!([0, 1, 78].contains(&code), "{outcome}");
+        if code != 0 {
+            eprintln!("{outcome}");
+        }
         Ok(())
     }
 
