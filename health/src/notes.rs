@@ -119,7 +119,7 @@ pub(crate) fn slow_note(disk: &SlowDisk) -> String {
 
 /// A brick's note for a scrub round of this age.
 pub(crate) fn late_scrub_note(age_s: u64) -> String {
-    format!("its scrub has run for {}: raise --scrub-rate", units::duration(age_s))
+    format!("its scrub has run for {}", units::duration(age_s))
 }
 
 /// How long a brick may be down before it is replaced.

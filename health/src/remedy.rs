@@ -110,6 +110,10 @@ impl Remedy {
         Remedy::new("Delete files, or add disks. Show who uses the space.", command)
     }
 
+    pub(crate) fn resume_work() -> Remedy {
+        Remedy::admin("Resume the work.", "brick background resume")
+    }
+
     pub(crate) fn on(self, host: &str) -> Remedy {
         Remedy { hosts: [host.to_owned()].into(), ..self }
     }

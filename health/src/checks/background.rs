@@ -107,8 +107,7 @@ pub(super) fn check(status: &ClusterStatus, mount: &Path, report: &mut Report) {
         jobs.conversions_waiting > 0 || jobs.rebuilds.iter().any(|rebuild| rebuild.undecodable_layers == 0);
     if is_paused(&status.map) {
         let message = "background work is paused, and so are repairs";
-        let remedy = Remedy::admin("Resume the work.", "brick background resume");
-        report.add(Finding::warning(Kind::BackgroundPaused, "", message).with([remedy]));
+        report.add(Finding::warning(Kind::BackgroundPaused, "", message).with([Remedy::resume_work()]));
     } else if jobs.workers == 0 && has_work {
         let message = "conversions or rebuilds wait for a brick server to start a worker";
         let remedy = Remedy::admin("Check that the bricks run. Their logs have the cause.", "brick list");

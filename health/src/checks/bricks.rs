@@ -118,14 +118,17 @@ impl Brick<'_> {
             Finding::warning(Kind::BrickSlow, id, message).with(remedies)
         });
         let late = (*self.report.late_scrub_s > 0).then(|| {
-            let advice = "Raise BRICKYARD_SCRUB_RATE in the unit's environment, and restart the brick.";
+            let advice =
+                "If that takes over a week, raise BRICKYARD_SCRUB_RATE in the unit's environment, and restart the brick.";
             let message = format!(
                 "brick {id} on {}: {}",
                 self.info.host,
                 notes::late_scrub_note(*self.report.late_scrub_s)
             );
             let edit = Remedy::installed(advice, "systemctl edit brickyard-brick@").on(&self.info.host);
-            Finding::warning(Kind::ScrubLate, id, message).with([edit])
+            let scrub = Remedy::admin("Scrub it now, at the full rate.", &format!("brick scrub {id}"));
+            let resume = bricks::is_paused(&self.status.map).then(Remedy::resume_work);
+            Finding::warning(Kind::ScrubLate, id, message).with(resume).with([scrub, edit])
         });
         [lost, slow, late].into_iter().flatten()
     }

@@ -5,12 +5,14 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::fresh::Init;
 use brickyard_tests::hardware::Speed;
+use brickyard_tests::status::number;
 use rustix::process::Signal;
+use serde_json::Value;
 
 use super::data::{self, DATA_DIR};
 use super::site::{MACHINES, SERVERS, Site};
 use super::trouble::{Step, Trouble, is_server};
-use super::{background, workloads};
+use super::{ageing, background, workloads};
 
 const SETTINGS: &str = "/mnt/brickyard/.cluster/config/scheduler.toml";
 const MISTAKE: &str = "no such line";
@@ -61,6 +63,8 @@ pub enum Event {
     SnapshotIsLate,
     VmWaits,
     ClockIsWrong,
+    ScrubIsLate,
+    CredentialAges,
 }
 
 fn reset(site: &mut Site, machine: &'static str) -> Result<()> {
@@ -112,6 +116,27 @@ fn delete_largest(site: &mut Site, machine: &str, listed: &str) -> Result<()> {
     Ok(std::fs::remove_file(host.path(file))?)
 }
 
+/// Another program fills a data disk. The brick keeps the free space within its own files, which can be enough.
+fn fill_disk(site: &mut Site, server: &str) -> Result<Trouble> {
+    let script = format!(
+        "mkdir /mnt/brickyard/bulk; cd /mnt/brickyard/bulk; head -c 30M /dev/zero | tr '\\0' x | split -b 1M; sync x*
+        cd {DATA_DIR}; {}; sleep 5; brickyard status --json",
+        fill_with_core(1)
+    );
+    let status: Value = serde_json::from_str(&site.hosts.sh(server, &script)?)?;
+    let bricks = status["bricks"].as_array().context("no bricks")?;
+    let brick = bricks.iter().find(|brick| brick["host"] == site.name_of(server)).context("no brick")?;
+    let trouble = if number(brick, "free_bytes")? * 10 < number(brick, "disk_bytes")? {
+        let delete = Step { after: delete_largest, ..Step::new("Delete files of other programs") };
+        Trouble::new(&["space_low"], [delete])
+    } else {
+        site.work.goes_on(&mut site.hosts, server)?;
+        site.hosts.sh(server, &format!("rm {DATA_DIR}/core"))?;
+        Trouble::none()
+    };
+    Ok(Trouble { removal: "rm -r /mnt/brickyard/bulk", ..trouble.or(&["space_low", "repair_space_low"]) })
+}
+
 fn remove(site: &mut Site, machine: &'static str) -> Result<Trouble> {
     site.hosts.power_off(machine)?;
     let remove = Step::new("If it is lost for good");
@@ -144,7 +169,7 @@ fn greedy_job(site: &mut Site, machine: &str, user: &str, options: &str, script:
 }
 
 impl Event {
-    pub const ALL: [Event; 44] = {
+    pub const ALL: [Event; 46] = {
         use Event::*;
         [
             DiskDies,
@@ -191,6 +216,8 @@ impl Event {
             SnapshotIsLate,
             VmWaits,
             ClockIsWrong,
+            ScrubIsLate,
+            CredentialAges,
         ]
     };
 
@@ -208,17 +235,17 @@ impl Event {
             DiskDies | DiskRots | SystemDiskFills | LinkFails | DiskSlows | DiskFills | BrickHangs
             | NamespaceHangs | MasterHangs => &MACHINES[..SERVERS],
             // These need an administrator's credential.
-            TwoBricksStop | ClusterFills | MirrorLags | ConversionFails | RebuildFails | SnapshotIsLate => {
-                &MACHINES[..SERVERS]
-            }
+            TwoBricksStop | ClusterFills | MirrorLags | ConversionFails | RebuildFails | SnapshotIsLate
+            | ScrubIsLate | CredentialAges => &MACHINES[..SERVERS],
             _ => &MACHINES,
         }
     }
 
-    /// The containers of a real systemd have neither QEMU nor libfaketime, and cannot be shown a GPU.
+    /// The containers of a real systemd have no QEMU, libfaketime or OpenSSL, and cannot be shown a GPU.
     pub fn is_possible(self, init: Init) -> bool {
+        use Event::*;
         matches!(init, Init::Played)
-            || !matches!(self, Event::VmCrashes | Event::VmWaits | Event::GpuIsLost | Event::ClockIsWrong)
+            || !matches!(self, VmCrashes | VmWaits | GpuIsLost | ClockIsWrong | CredentialAges)
     }
 
     /// `desk` is a server other than `machine`.
@@ -241,11 +268,7 @@ impl Event {
                     ..Trouble::new(&["brick_slow"], steps)
                 }
             }
-            Event::DiskFills => {
-                site.hosts.sh(machine, &format!("cd {DATA_DIR}; {}", fill_with_core(1)))?;
-                let delete = Step { after: delete_largest, ..Step::new("Delete files of other programs") };
-                Trouble { possible: vec!["repair_space_low"], ..Trouble::new(&["space_low"], [delete]) }
-            }
+            Event::DiskFills => fill_disk(site, machine)?,
             Event::HostLosesPower => {
                 site.hosts.crash(machine)?;
                 silent(Step::with("Switch the host on", |site, machine| site.hosts.boot(machine)))
@@ -375,6 +398,8 @@ impl Event {
             Event::RebuildFails => background::rebuild_fails(site, machine, desk)?,
             Event::MergesStall => background::merges_stall(site, desk)?,
             Event::SnapshotIsLate => background::snapshot_is_late(site, desk)?,
+            Event::ScrubIsLate => ageing::scrub_is_late(site, machine)?,
+            Event::CredentialAges => ageing::credential_ages(site, machine)?,
             Event::RoomLosesPower => {
                 MACHINES.iter().try_for_each(|machine| site.hosts.crash(machine))?;
                 MACHINES.iter().try_for_each(|machine| site.hosts.boot(machine))?;

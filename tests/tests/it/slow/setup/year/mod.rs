@@ -6,6 +6,7 @@
 //! 3. The printed remedies alone lead back to a healthy cluster.
 //! 4. If the verdict says that the cluster survives the loss of a machine, any one can be lost.
 
+mod ageing;
 mod background;
 mod data;
 mod events;
