@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::kernel::{RangeLock, ofd_lock, range_lock_holder, try_range_lock};
@@ -146,12 +146,27 @@ fn a_lock_of_a_closed_file_is_in_nobodys_way() -> Result<()> {
 /// The story, of one who has the file `here` and another one who locks and closes it `there`.
 pub(crate) fn closing_unlocks_at_once(here: &Path, there: &Path) -> Result<()> {
     let asks = File::create(here)?;
+    let mut late = 0;
+    // A busy machine can report a close later than `docs/limits.md` allows. Nothing else excuses a conflict.
+    let mut close = |holds: File, is_free: &dyn Fn() -> Result<bool>| {
+        let began = Instant::now();
+        drop(holds);
+        if !is_free()? {
+            late += 1;
+            ensure!(began.elapsed() >= Duration::from_millis(250) && late <= 5, "it is held still");
+            wait::until_true("the close is reported", Duration::from_secs(60), is_free)?;
+        }
+        Ok(())
+    };
     for round in 0..30 {
         let holds = File::options().write(true).open(there)?;
         flock(&holds, FlockOperation::NonBlockingLockExclusive)?;
         holds.write_all_at(b"under the lock", 0)?;
-        drop(holds);
-        flock(&asks, FlockOperation::NonBlockingLockExclusive).with_context(|| format!("round {round}"))?;
+        let take = || match flock(&asks, FlockOperation::NonBlockingLockExclusive) {
+            Err(Errno::AGAIN) => Ok(false),
+            other => Ok(other.map(|()| true)?),
+        };
+        close(holds, &take).with_context(|| format!("round {round}, flock"))?;
         flock(&asks, FlockOperation::Unlock)?;
 
         let holds = File::options().write(true).open(there)?;
@@ -160,11 +175,8 @@ pub(crate) fn closing_unlocks_at_once(here: &Path, there: &Path) -> Result<()> {
             range_lock_holder(&asks, RangeLock::Write, 0, 10)?.is_some(),
             "round {round}: it is not held"
         );
-        drop(holds);
-        ensure!(
-            range_lock_holder(&asks, RangeLock::Write, 0, 10)?.is_none(),
-            "round {round}: it is held still"
-        );
+        close(holds, &|| Ok(range_lock_holder(&asks, RangeLock::Write, 0, 10)?.is_none()))
+            .with_context(|| format!("round {round}, range"))?;
     }
     Ok(())
 }

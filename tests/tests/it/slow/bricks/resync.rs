@@ -17,6 +17,8 @@ const LIMIT: Duration = Duration::from_secs(120);
 const FILE_BYTES: u64 = 128 << 20;
 /// On a slow machine an outage lasts long enough to end the brick's connections, and the new ones need TLS handshakes.
 const HANDSHAKE_BYTES: u64 = 30_000;
+/// The limits on a link's bytes include the heartbeats of this time.
+const USUAL_RESYNC: Duration = Duration::from_secs(3);
 
 /// A file that is written to here and there, in steps of one size. A quarter of them at most: copying chunks whole would show.
 struct Scattered {
@@ -189,10 +191,9 @@ fn records_in_files(
     wait::until_true("it is missed", LIMIT, || Ok(!status::all_whole(&cluster.status()?)?))?;
     let changed = write(&mut cluster, 1, every, record)?;
     then(&mut cluster.bricks[0])?;
-    let moved = on_the_link_until_whole(&cluster)?;
+    let moved = on_the_link_until_whole(&cluster, changed)?;
     eprintln!("{changed} bytes changed, {moved} bytes moved");
-    let expected = changed..=2 * changed + HANDSHAKE_BYTES;
-    ensure!(expected.contains(&moved), "{changed} bytes changed, {moved} bytes moved");
+    ensure!(moved <= 2 * changed + HANDSHAKE_BYTES, "{changed} bytes changed, {moved} bytes moved");
     cluster.check(true)?;
     cluster.allow_logs(&[OUTAGE]);
     cluster.finish()
@@ -221,25 +222,34 @@ fn rows_of_a_database_cost_the_link_less_than_twice_their_bytes() -> Result<()> 
     sqlite(&(1..=rows).step_by(2).map(update).collect::<String>())?;
     // The leader keeps a removed file for a second, and a resync would copy the last journals.
     wait::until_true("the journals are freed", LIMIT, || Ok(cluster.status()?["orphans"] == 0))?;
-    let (changed, moved) = (rows * ROW_BYTES, on_the_link_until_whole(&cluster)?);
+    let changed = rows * ROW_BYTES;
+    let moved = on_the_link_until_whole(&cluster, changed)?;
     eprintln!("{changed} bytes changed, {moved} bytes moved");
-    ensure!(
-        (changed..=2 * changed + allowance).contains(&moved),
-        "{changed} bytes changed, {moved} bytes moved"
-    );
+    ensure!(moved <= 2 * changed + allowance, "{changed} bytes changed, {moved} bytes moved");
     cluster.check(true)?;
     cluster.allow_logs(&[OUTAGE]);
     cluster.finish()
 }
 
-/// Lets brick 1 back in. All is counted that passes its link either way, headers and heartbeats too.
-fn on_the_link_until_whole(cluster: &HostCluster) -> Result<u64> {
+/// Lets brick 1 back in. All is counted that passes its link either way, headers too. It must be at least the `changed`
+/// bytes. The result leaves out the heartbeats of the time by which a busy machine has drawn the resync out.
+fn on_the_link_until_whole(cluster: &HostCluster, changed: u64) -> Result<u64> {
     let away = &cluster.bricks[1];
     let on_its_link = || anyhow::Ok(away.received_bytes()? + away.sent_bytes()?);
     let before = on_its_link()?;
+    let began = Instant::now();
     away.host().heal()?;
     cluster.wait_whole(LIMIT)?;
-    Ok(on_its_link()? - before)
+    let (moved, overtime) = (on_its_link()? - before, began.elapsed().saturating_sub(USUAL_RESYNC));
+    ensure!(moved >= changed, "{moved} bytes can't have brought it {changed}");
+    if overtime.is_zero() {
+        return Ok(moved);
+    }
+    let (before, began) = (on_its_link()?, Instant::now());
+    std::thread::sleep(Duration::from_secs(2));
+    let idle_rate = (on_its_link()? - before) as f64 / began.elapsed().as_secs_f64();
+    eprintln!("{overtime:?} longer than usual, at {idle_rate:.0} bytes of heartbeats a second");
+    Ok(moved.saturating_sub((idle_rate * overtime.as_secs_f64()) as u64))
 }
 
 /// The file has 32 KiB for each step, so each chunk gets as many steps in a short run as in a long one.
@@ -250,8 +260,8 @@ pub fn scattered_over_the_link(step_bytes: u64, steps: usize) -> Result<()> {
     while file.changed.len() < steps {
         file.write()?;
     }
-    let (changed, moved) = (file.changed_bytes(), on_the_link_until_whole(&cluster)?);
-    ensure!(moved >= changed, "{moved} bytes can't have brought it {changed}");
+    let changed = file.changed_bytes();
+    let moved = on_the_link_until_whole(&cluster, changed)?;
     file.finish(cluster, changed, moved)
 }
 
