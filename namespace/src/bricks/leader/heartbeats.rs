@@ -515,7 +515,8 @@ mod tests {
     #[test]
     fn stall_extends_only_the_deadlines_from_before_it() {
         let (mut heartbeats, map, start) = (Heartbeats::new(DEAD, GRACE), map(), Instant::now());
-        let (stall, report) = (ms(60_000), BrickReport::default);
+        let stall = ms(60_000);
+        let report = BrickReport::default;
         let now = start + ms(1000) + stall;
         heartbeats.record_heartbeat(BrickId(0), BootId(1), MapEpoch(1), report(), start);
         heartbeats.record_heartbeat(BrickId(1), BootId(1), MapEpoch(1), report(), now);

@@ -273,9 +273,12 @@ async fn bricks_survive_the_loss_of_the_quorum() {
         servers.configs[server].brick_dead_after = DEAD_AFTER;
         servers.start(server).await;
     }
-    let heartbeat = |brick| {
-        let (brick, map, report) = (BrickId(brick), MapEpoch(0), BrickReport::default());
-        ClusterRequest::Heartbeat { brick, boot: BootId(1), map, fingerprint: None, report }
+    let heartbeat = |brick| ClusterRequest::Heartbeat {
+        brick: BrickId(brick),
+        boot: BootId(1),
+        map: MapEpoch(0),
+        fingerprint: None,
+        report: BrickReport::default(),
     };
     let mut processes = Vec::new();
     for brick in 0..2 {

@@ -231,8 +231,8 @@ fn rows_of_a_database_cost_the_link_less_than_twice_their_bytes() -> Result<()> 
     cluster.finish()
 }
 
-/// Lets brick 1 back in. All is counted that passes its link either way, headers too. It must be at least the `changed`
-/// bytes. The result leaves out the heartbeats of the time by which a busy machine has drawn the resync out.
+/// Lets brick 1 back in, and returns the bytes that cross its link in both directions, with headers. Heartbeats after
+/// [`USUAL_RESYNC`] do not count. It is an error if fewer than `changed` bytes cross.
 fn on_the_link_until_whole(cluster: &HostCluster, changed: u64) -> Result<u64> {
     let away = &cluster.bricks[1];
     let on_its_link = || anyhow::Ok(away.received_bytes()? + away.sent_bytes()?);
@@ -240,12 +240,14 @@ fn on_the_link_until_whole(cluster: &HostCluster, changed: u64) -> Result<u64> {
     let began = Instant::now();
     away.host().heal()?;
     cluster.wait_whole(LIMIT)?;
-    let (moved, overtime) = (on_its_link()? - before, began.elapsed().saturating_sub(USUAL_RESYNC));
+    let moved = on_its_link()? - before;
+    let overtime = began.elapsed().saturating_sub(USUAL_RESYNC);
     ensure!(moved >= changed, "{moved} bytes can't have brought it {changed}");
     if overtime.is_zero() {
         return Ok(moved);
     }
-    let (before, began) = (on_its_link()?, Instant::now());
+    let before = on_its_link()?;
+    let began = Instant::now();
     std::thread::sleep(Duration::from_secs(2));
     let idle_rate = (on_its_link()? - before) as f64 / began.elapsed().as_secs_f64();
     eprintln!("{overtime:?} longer than usual, at {idle_rate:.0} bytes of heartbeats a second");
