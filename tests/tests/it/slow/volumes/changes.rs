@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::cluster::link_binary;
 use brickyard_tests::run::{NOBODY, need};
+use brickyard_tests::test_dir::sized;
 use brickyard_tests::{Cluster, Options, Run};
 
 /// `state DIR` prints all that a rollback brings back. The tar stream has the content and the hard links.
@@ -65,7 +66,7 @@ fn changes_are_listed_and_rolled_back() -> Result<()> {
         ("quota", a_rollback_needs_only_the_quota_that_it_adds),
         ("held", a_rollback_holds_its_snapshots),
         ("interrupted", an_interrupted_rollback_leaves_old_and_new_files),
-        ("deep", every_command_reaches_the_limit_of_the_depth),
+        ("deep", every_command_handles_a_deep_tree),
         ("settings", a_rollback_keeps_quotas_and_leaves_the_trash_alone),
     ] {
         let site = Site { home: cluster.dir(name)?, path: path.clone() };
@@ -258,14 +259,20 @@ fn an_interrupted_rollback_leaves_old_and_new_files(site: &Site) -> Result<()> {
     Ok(())
 }
 
-fn every_command_reaches_the_limit_of_the_depth(site: &Site) -> Result<()> {
-    let script = r#"ulimit -Sn 1024; deep=$(printf 'd/%.0s' {1..999}); mkdir -p $deep; echo old > ${deep}f
+/// The time grows with the square of the depth, so only the full size reaches the limit.
+fn every_command_handles_a_deep_tree(site: &Site) -> Result<()> {
+    const LIMIT: usize = 1000;
+    let depth = sized(100, LIMIT)?;
+    let script = r#"ulimit -Sn 1024; mkdir -p $deep; echo old > ${deep}f
         brickyard snapshot create . a >&2; echo new > ${deep}f; same "M ${deep}f" "$(brickyard snapshot diff . a)"
         rollback . a >&2; cat ${deep}f; echo new > ${deep}f
         brickyard snapshot restore d --from a --replace >&2; cat ${deep}f
         brickyard clone d e; cat e/${deep:2}f"#;
-    let found = site.sh(0, script)?;
+    let found = site.sh(0, &format!("deep={}; {script}", "d/".repeat(depth - 1)))?;
     ensure!(found == "old\nold\nold", "{found}");
+    if depth < LIMIT {
+        return Ok(());
+    }
     site.ensure_fails(0, "mkdir -p x/y/z; mv e x/y/z; brickyard clone x copy", "more than 1000 components")?;
     site.ensure_fails(0, "rollback . a", ": 2 entries failed")
 }
