@@ -57,18 +57,21 @@ pub fn all_copies_rot(site: &mut Site, reader: &str, desk: &str) -> Result<Troub
     })
 }
 
-fn stop_on_other_servers(site: &mut Site, desk: &str, unit: &str) -> Result<()> {
-    let others = Vec::from_iter(MACHINES[..SERVERS].iter().copied().filter(|server| *server != desk));
-    let stopped = site.hosts.run_at_once(&others, &format!("systemctl stop {unit}"))?;
-    stopped.into_iter().try_for_each(|done| done.success().map(drop))
-}
-
+/// The lowest brick stops last. The status lists it first, and its restart alone makes all data available again.
 pub fn stop_other_bricks(site: &mut Site, desk: &str) -> Result<()> {
-    stop_on_other_servers(site, desk, &format!("brickyard-brick@$(basename {DATA_DIR})"))
+    let hosts = site.hosts.sh(desk, "brickyard brick list | awk 'NR > 1 { print $2 }' | tac")?;
+    let servers = Vec::from_iter(hosts.lines().filter_map(|host| site.machine_of(host)));
+    for server in servers.into_iter().filter(|server| *server != desk) {
+        site.hosts.sh(server, &format!("systemctl stop brickyard-brick@$(basename {DATA_DIR})"))?;
+    }
+    Ok(())
 }
 
 pub fn lose_quorum(site: &mut Site, desk: &str) -> Result<Trouble> {
-    stop_on_other_servers(site, desk, "brickyard-namespace")?;
+    let others = Vec::from_iter(MACHINES[..SERVERS].iter().copied().filter(|server| *server != desk));
+    for stopped in site.hosts.run_at_once(&others, "systemctl stop brickyard-namespace")? {
+        stopped.success()?;
+    }
     let steps = [Step::of("namespace_down", "Restart the namespace server")];
     Ok(Trouble::outage(&["namespace_down"], steps).or(&["namespace_server_down", "brick_down"]))
 }
