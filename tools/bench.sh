@@ -38,7 +38,7 @@ bench_peers() { # ARGS for brickyard-bench peers
   local arg write=(--write)
   for arg in "$@"; do
     case ${arg%%=*} in
-      --systems | --only | --quick | --names | --shuffle-files | --hold | --report-only | --write) write=() ;;
+      --systems | --only | --rounds | --quick | --names | --shuffle-files | --hold | --report-only | --write) write=() ;;
       --hard-disks | --namespace-hard-disks | --round-trip-ms | --loss-percent) write=() ;;
     esac
   done

@@ -7,6 +7,7 @@ mod args;
 mod classes;
 mod cluster;
 mod data;
+mod floor;
 mod growth;
 mod leases;
 mod measure;

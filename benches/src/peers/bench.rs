@@ -94,7 +94,7 @@ impl<'a> Bench<'a> {
     /// Prints and keeps the figure of a row. The cost is that of one operation, or of one GB.
     pub fn record(&mut self, id: &str, value: f64, cost: Option<Cost>) -> Result<()> {
         ensure!(value.is_finite() && value > 0.0, "row {id} measured {value}");
-        let figure = Figure { value, cost };
+        let figure = Figure { value, spread: None, cost };
         println!("{}", report::progress_line(rows::find(id)?, &figure));
         self.figures.insert(id.to_owned(), figure);
         Ok(())

@@ -1,4 +1,4 @@
-//! Brickyard with three namespace servers and default mount options.
+//! Brickyard with three namespace servers and the mounts that `join` gives a compute host.
 
 use std::env::VarError;
 use std::ops::Range;
@@ -15,6 +15,8 @@ use super::system::{CLIENTS, DISK_HOSTS, REPLICAS, RpcCounts, System};
 use crate::cluster::finish;
 
 const NAMESPACE_SERVERS: usize = 3;
+/// The options that `join` writes into `/etc/fstab`.
+const MOUNT_OPTIONS: &str = "noatime,wait=600,bindroot";
 const READY_LIMIT: Duration = Duration::from_secs(120);
 
 /// A running Brickyard cluster.
@@ -38,8 +40,8 @@ impl Brickyard {
         (0..DISK_HOSTS).try_for_each(|number| cluster.add_brick(number))?;
         cluster.wait_whole(READY_LIMIT)?;
         let options = match &extra_options {
-            Some(extra) => format!("{},{extra}", metrics::MOUNT_OPTION),
-            None => metrics::MOUNT_OPTION.to_owned(),
+            Some(extra) => format!("{},{MOUNT_OPTIONS},{extra}", metrics::MOUNT_OPTION),
+            None => format!("{},{MOUNT_OPTIONS}", metrics::MOUNT_OPTION),
         };
         let mountpoints = (0..CLIENTS).map(|_| cluster.add_mount_with(&options)).collect::<Result<_>>()?;
         Ok(Brickyard { cluster, mountpoints, extra_options })
@@ -93,6 +95,11 @@ impl System for Brickyard {
         self.cluster.bricks.iter_mut().try_for_each(Process::stop)?;
         self.cluster.bricks.iter_mut().try_for_each(|brick| brick.start().map(drop))?;
         self.cluster.wait_whole(READY_LIMIT)
+    }
+
+    fn buffer_direct_writes(&mut self, is_allowed: bool) {
+        let option = if is_allowed { "bufferdirect" } else { "nobufferdirect" };
+        self.cluster.mounts.iter_mut().for_each(|mount| mount.add_args(["-o", option]));
     }
 
     fn rpc_counts(&self, clients: Range<usize>) -> Result<Option<RpcCounts>> {

@@ -1,4 +1,4 @@
-//! The SVG bar chart of Brickyard's ratios to the better peer.
+//! The SVG bar chart of Brickyard's ratios to the best peer.
 //!
 //! The axis is logarithmic. Each bar starts at ratio 1, so a win points right and a loss points left.
 
@@ -33,7 +33,7 @@ pub fn svg(results: &Results) -> String {
     format!(
         r#"<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{height}" font-family="sans-serif" font-size="12">
 <rect width="{WIDTH}" height="{height}" fill="white"/>
-<text x="10" y="20" font-size="14" font-weight="bold">Brickyard's speed as a multiple of the better of MooseFS and GlusterFS</text>
+<text x="10" y="20" font-size="14" font-weight="bold">Brickyard's speed as a multiple of the best peer's</text>
 <text x="10" y="38" fill="{FASTER_COLOR}">faster</text>
 <text x="60" y="38" fill="{SLOWER_COLOR}">slower</text>
 {grid}{bars}</svg>

@@ -1,15 +1,16 @@
-//! The same workloads on Brickyard, MooseFS, GlusterFS and the local disk, one system after the other.
+//! The same workloads on Brickyard, its peers and the local disk. The systems take turns, for several rounds.
 //!
 //! | Part | Modules |
 //! |---|---|
-//! | Systems | [`system`] has the trait. [`local`], [`brickyard`], [`moosefs`] and [`glusterfs`] implement it, the last two with [`peer_cluster`]. |
-//! | Workloads | [`tree`], [`commands`], [`locks`], [`listing`], [`quiet`], [`names`], [`small_io`], [`streams`], [`shuffle`] and [`stall`] are the groups. [`scale`] has their sizes. |
+//! | Systems | [`system`] has the trait. [`local`], [`brickyard`], [`moosefs`], [`glusterfs`] and [`seaweedfs`] implement it, the last three with [`peer_cluster`]. |
+//! | Workloads | [`tree`], [`commands`], [`locks`], [`listing`], [`quiet`], [`names`], [`together`], [`small_io`], [`streams`], [`shuffle`] and [`stall`] are the groups. [`scale`] has their sizes. |
 //! | Test data | [`content`], [`source_tree`] and [`load`] |
 //! | Measurement | [`mod@bench`] times a step, [`counters`] counts its cost, and [`rows`] defines the rows. |
 //! | Output | [`results`], [`report`] and [`chart`] |
 //!
 //! Invariants:
-//! 1. A group verifies its data and names. Its figures enter the results only if the whole group succeeds.
+//! 1. A group verifies its data and names. Its figures enter the results only if the whole group succeeds. A peer's
+//!    failure is printed, and Brickyard's ends the run.
 //! 2. Workloads see only mount points and the [`System`] trait, so every system gets the same system calls.
 //! 3. Every process, mount and directory ends with the benchmark. After a signal, [`brickyard_tests::janitor`] removes them.
 
@@ -33,12 +34,14 @@ mod report;
 mod results;
 mod rows;
 mod scale;
+mod seaweedfs;
 mod shuffle;
 mod small_io;
 mod source_tree;
 mod stall;
 mod streams;
 mod system;
+mod together;
 mod tree;
 
 use std::path::Path;
@@ -48,10 +51,11 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use brickyard_tests::still;
 
+use crate::floor;
 use bench::Bench;
 use options::Group;
 pub use options::Options;
-use results::Results;
+use results::{Results, Rounds};
 use system::{Kind, Links, System};
 
 /// The longest time that one group may take on one system.
@@ -74,11 +78,17 @@ pub fn run(options: &Options) -> Result<()> {
         report::check_markers(&options.docs)?;
     }
     if !options.report_only {
-        for kind in options.systems() {
-            measure(kind, options, &mut results).with_context(|| kind.name())?;
+        results.floors = floor::measure()?;
+        let mut rounds = Rounds::default();
+        let mut systems = options.systems();
+        for _ in 0..options.rounds() {
+            for &kind in &systems {
+                measure(kind, options, &mut rounds, &mut results).with_context(|| kind.name())?;
+            }
+            systems.rotate_left(1);
         }
     }
-    println!("\n{}", report::comparison(&results, rows::all()));
+    println!("\n{}\n{}", report::comparison(&results, rows::all()), floor::table(&results.floors));
     if options.write {
         report::write(&results, options.hardware, &options.docs)?;
     }
@@ -86,15 +96,18 @@ pub fn run(options: &Options) -> Result<()> {
 }
 
 /// Starts one system, runs the selected groups on it, and stops it.
-fn measure(kind: Kind, options: &Options, results: &mut Results) -> Result<()> {
+fn measure(kind: Kind, options: &Options, rounds: &mut Rounds, results: &mut Results) -> Result<()> {
     let mut system = kind.start(options.hardware)?;
     let version = system.version()?;
     println!("\n{} {version}", kind.name());
     // The local disk has no host that could be partitioned.
     for group in options.groups().into_iter().filter(|group| (kind, *group) != (Kind::Local, Group::Stall)) {
         let mut bench = Bench::new(system.as_mut(), options.scale(), options.hardware);
-        with_deadline(group, || run_group(group, &mut bench)).with_context(|| format!("group {group:?}"))?;
-        results.merge(kind, &version, bench.into_figures());
+        match with_deadline(group, || run_group(group, &mut bench)) {
+            Ok(()) => results.merge(kind, &version, rounds.add(kind, bench.into_figures())),
+            Err(error) if kind.is_peer() => println!("  group {group:?} has failed: {error:#}"),
+            Err(error) => return Err(error.context(format!("group {group:?}"))),
+        }
         if let Some(path) = &options.results {
             results.save(path)?;
         }
@@ -108,6 +121,7 @@ fn run_group(group: Group, bench: &mut Bench) -> Result<()> {
         Group::Commands => commands::run(bench),
         Group::Locks => locks::run(bench),
         Group::Names => names::run(bench),
+        Group::Together => together::run(bench),
         Group::SmallIo => small_io::run(bench),
         Group::Streams => streams::run(bench),
         Group::Listing => listing::run(bench),

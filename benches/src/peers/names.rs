@@ -5,7 +5,7 @@
 use std::fs;
 use std::path::Path;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use brickyard_tests::wait;
 
 use super::bench::{Bench, check_entry_count, sync_dir};
@@ -17,21 +17,49 @@ enum Operation {
     Create,
     Mkdir,
     Stat,
-    List,
     Read,
     Rename,
     Unlink,
     Rmdir,
 }
 
-use Operation::{Create, List, Mkdir, Read, Rename, Rmdir, Stat, Unlink};
+use Operation::{Create, Mkdir, Read, Rename, Rmdir, Stat, Unlink};
+
+/// The directories that each client lists. One would take only a few milliseconds.
+const LISTED_DIRS: u64 = 50;
 
 /// Measures the rows of the group.
 pub fn run(bench: &mut Bench) -> Result<()> {
     for clients in [1, CLIENTS] {
-        for operation in [Create, Mkdir, Stat, List, Read, Rename, Unlink, Rmdir] {
+        for operation in [Create, Mkdir, Stat, Read, Rename, Unlink, Rmdir] {
             measure(bench, operation, clients)?;
         }
+    }
+    measure_listings(bench)
+}
+
+/// All clients list the same directories.
+fn measure_listings(bench: &mut Bench) -> Result<()> {
+    let entries = bench.scale.names.div_ceil(10);
+    let dir_name = |dir: u64| format!("names-listed-{dir}");
+    for dir in 0..LISTED_DIRS {
+        let dir = bench.create_dir(0, &dir_name(dir))?;
+        (0..entries).try_for_each(|number| fs::write(dir.join(format!("entry{number}")), ""))?;
+        sync_dir(&dir)?;
+    }
+    for clients in [1, CLIENTS] {
+        bench.drop_caches()?;
+        let work = Vec::from_iter((0..clients).map(|client| {
+            let dirs = Vec::from_iter((0..LISTED_DIRS).map(|dir| bench.path(client, &dir_name(dir))));
+            move || dirs.iter().try_for_each(|dir| check_entry_count(dir, entries))
+        }));
+        let (_, step) = bench.time(|| wait::together(work))?;
+        let names = (LISTED_DIRS * entries * clients as u64) as f64;
+        bench.record(
+            &format!("list-{clients}"),
+            names / step.elapsed.as_secs_f64(),
+            Some(step.cost.per(names)),
+        )?;
     }
     Ok(())
 }
@@ -66,9 +94,6 @@ fn measure(bench: &mut Bench, operation: Operation, clients: usize) -> Result<()
 impl Operation {
     /// Applies the operation to each numbered entry. An operation that changes the directory ends with a sync.
     fn repeat(self, dir: &Path, numbers: std::ops::Range<u64>) -> Result<()> {
-        if self == List {
-            return check_entry_count(dir, numbers.end - numbers.start);
-        }
         for number in numbers {
             self.apply(dir, number)
                 .with_context(|| format!("{self:?} of entry {number} in {}", dir.display()))?;
@@ -83,7 +108,6 @@ impl Operation {
             Create => content::write_small(&path, number)?,
             Mkdir => fs::create_dir(&path)?,
             Stat => ensure!(fs::metadata(&path)?.len() == PAGE_BYTES as u64, "the size is wrong"),
-            List => bail!("a listing has no single entry"),
             Read => content::read_small(&path, number)?,
             Rename => fs::rename(&path, renamed())?,
             Unlink => fs::remove_file(renamed())?,

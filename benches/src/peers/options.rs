@@ -6,21 +6,25 @@ use brickyard_tests::hardware::Hardware;
 use clap::{Args, ValueEnum};
 
 use super::scale::Scale;
+use super::seaweedfs;
 use super::system::Kind;
 use crate::args::{positive, selected};
 
-/// Runs the same workloads on Brickyard, MooseFS, GlusterFS and the local disk, and compares the results.
+/// Runs the same workloads on Brickyard, MooseFS, GlusterFS, SeaweedFS and the local disk, and compares the results.
 ///
 /// BRICKYARD_BIN names the Brickyard binary. BRICKYARD_MOUNT_OPTIONS adds options to its mounts. BRICKYARD_PYTHON names a
 /// Python environment with NumPy, and BRICKYARD_MYPY the program mypy. The clusters keep their data in TMPDIR, or in /var/tmp.
 #[derive(Debug, Args)]
 pub struct Options {
-    /// The systems to measure [default: all]
+    /// The systems to measure [default: all, and SeaweedFS only if `weed` is on the search path]
     #[arg(long, value_delimiter = ',', value_name = "SYSTEM")]
     pub systems: Vec<Kind>,
     /// The groups of workloads to run [default: all but shuffle]
     #[arg(long, value_delimiter = ',', value_name = "GROUP")]
     only: Vec<Group>,
+    /// How often each system runs. The report has the median of each row [default: 3, or 1 with --quick]
+    #[arg(long, value_name = "N", value_parser = positive())]
+    rounds: Option<u64>,
     /// Use small sizes, for a smoke test
     #[arg(long)]
     quick: bool,
@@ -63,6 +67,8 @@ pub enum Group {
     Locks,
     /// Create, stat, list, read, rename and remove small files and directories
     Names,
+    /// Four clients create small files in a new tree, and in one directory
+    Together,
     /// Random reads and writes of 4 KiB
     SmallIo,
     /// Sequential writes and reads of large files
@@ -81,7 +87,15 @@ pub enum Group {
 impl Options {
     /// The selected systems, in the order of the report's columns.
     pub fn systems(&self) -> Vec<Kind> {
-        selected(&self.systems)
+        let mut systems = selected(&self.systems);
+        let is_missing = self.systems.is_empty() && !seaweedfs::is_installed();
+        systems.retain(|kind| *kind != Kind::SeaweedFs || !is_missing);
+        systems
+    }
+
+    /// How often each system runs.
+    pub fn rounds(&self) -> u64 {
+        self.rounds.unwrap_or(if self.quick { 1 } else { 3 })
     }
 
     /// The selected groups, in the order in which they run.

@@ -12,6 +12,7 @@ use super::rows::{ROWS, Row, SHUFFLE_ROWS, Unit};
 use super::source_tree::SourceTree;
 use super::system::Kind;
 use super::{chart, commands, listing, load, shuffle};
+use crate::floor;
 
 const PAGE: &str = "performance.md";
 const CHART: &str = "pictures/peers.svg";
@@ -57,15 +58,22 @@ pub fn progress_line(row: &Row, figure: &Figure) -> String {
 /// The Markdown table of those rows that were measured.
 pub fn comparison(results: &Results, rows: impl Iterator<Item = &'static Row>) -> String {
     let lines = rows.filter(|row| results.has(row)).map(|row| {
-        let values = Kind::ALL.map(|kind| cell(results.figure(kind, row).map(|figure| figure.value)));
+        let values =
+            Kind::ALL.map(|kind| results.figure(kind, row).map_or_else(|| MISSING.to_owned(), with_spread));
         let (label, unit, ratio) = (row.label, row.unit.symbol(), cell(results.ratio(row)));
         let ratio = if is_lost(results, row) { format!("**{ratio}**") } else { ratio };
         let lead = cell(results.lead_of_local_disk(row));
         format!("| {label}, {unit} | {} | {ratio} | {lead} |\n", values.join(" | "))
     });
     let names = Kind::ALL.map(Kind::name).join(" | ");
-    let head = format!("| workload | {names} | ratio | lead of the disk |\n|---|--:|--:|--:|--:|--:|--:|\n");
+    let head =
+        format!("| workload | {names} | ratio | lead of the disk |\n|---|--:|--:|--:|--:|--:|--:|--:|\n");
     head + &lines.collect::<String>()
+}
+
+fn with_spread(figure: &Figure) -> String {
+    let spread = figure.spread.map(|spread| format!(" ±{:.0}%", spread * 100.0));
+    number(figure.value) + &spread.unwrap_or_default()
 }
 
 fn is_lost(results: &Results, row: &Row) -> bool {
@@ -153,19 +161,21 @@ fn section(results: &Results) -> String {
     let tree = SourceTree::new(results.scale.tree_files);
     format!(
         "{setting}\n\n\
-         The ratio says how many times better Brickyard is than the better peer. Below 1, Brickyard loses, and the ratio is bold.\n\
+         The ratio says how many times better Brickyard is than the best peer. Below 1, Brickyard loses, and the ratio is bold.\n\
          The last column says how many times better the local disk is, which has one copy and no network.\n\
          The tree has {files} files and {megabytes:.0} MB. `git` and `make` work on {sources} sources. \
          A \"user\" does not own the files; other rows run as root.\n\
          A listing has {listed} files. The load is {streams} streams, and none is on the \"quiet\" mount. Latencies are medians. \
          Links carry 1 Gbit/s unless a row says unlimited.\n\n\
          {losses}\n\n\
-         ![Brickyard's ratio to the better peer, by workload]({CHART})\n\n\
+         ![Brickyard's ratio to the best peer, by workload]({CHART})\n\n\
          {comparison}\n\
          Costs are per operation, per file for the tree, and per GB for streams. \
          RPCs are Brickyard's, to the namespace + to bricks.\n\
          The other columns count the whole machine, for {names}. CPU time is in ms, and in s for streams.\n\n\
-         {costs}\n",
+         {costs}\n\
+         The floors are those of a minimal filesystem on this host, with two copies and no namespace.\n\n\
+         {floors}\n",
         setting = setting(results),
         files = tree.files.len(),
         megabytes = tree.bytes() as f64 / 1e6,
@@ -176,6 +186,7 @@ fn section(results: &Results) -> String {
         comparison = comparison(results, ROWS.iter()),
         names = Kind::ALL.map(Kind::name).join(" / "),
         costs = costs(results),
+        floors = floor::table(&results.floors),
     )
 }
 
@@ -235,7 +246,7 @@ mod tests {
         let results = Results::example(&figures.map(|(kind, value)| (kind, "mkdir-1", value)));
         let table = comparison(&results, ROWS.iter());
         let rows: Vec<&str> = table.lines().skip(2).collect();
-        assert_eq!(rows, ["| mkdir, 1/s | 500 | 2000 | - | 4000 | **0.25** | 8.00 |"]);
+        assert_eq!(rows, ["| mkdir, 1/s | 500 | 2000 | - | - | 4000 | **0.25** | 8.00 |"]);
         assert_eq!(losses(&results), "Brickyard loses 1 of the 1 rows: mkdir.");
     }
 
@@ -272,7 +283,7 @@ mod tests {
         }
     }
 
-    /// The generated part stays under 8 KB when every cell has a wide number.
+    /// The generated part stays under 12 KB when every cell has a wide number.
     #[test]
     fn a_complete_section_is_small() -> Result<()> {
         let wide = 12_345.0;
@@ -284,12 +295,12 @@ mod tests {
             context_switches: wide,
             cpu_s: 1.0,
         };
-        let figure = Figure { value: wide, cost: Some(cost) };
+        let figure = Figure { value: wide, spread: Some(0.5), cost: Some(cost) };
         let mut results = Results::example(&[]);
         for kind in Kind::ALL {
             results.merge(kind, "10.0.100", ROWS.iter().map(|row| (row.id.to_owned(), figure)).collect());
         }
-        assert!(section(&results).len() < 8000, "{}", section(&results).len());
+        assert!(section(&results).len() < 12_000, "{}", section(&results).len());
         COST_ROWS.iter().try_for_each(|id| find(id).map(drop))
     }
 }

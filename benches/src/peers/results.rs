@@ -12,18 +12,42 @@ use super::counters::Cost;
 use super::rows::Row;
 use super::scale::Scale;
 use super::system::Kind;
+use crate::floor::Floor;
+use crate::measure::median;
 
 /// The result of one row on one system.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct Figure {
     /// The value in the row's unit.
     pub value: f64,
+    /// Half the distance between the lowest and the highest value of several rounds, as a share of `value`.
+    pub spread: Option<f64>,
     /// The cost of one operation, or of one GB.
     pub cost: Option<Cost>,
 }
 
 /// Figures by the id of their row.
 pub type Figures = BTreeMap<String, Figure>;
+
+/// The figures of each round of this run.
+#[derive(Debug, Default)]
+pub struct Rounds(BTreeMap<(Kind, String), Vec<Figure>>);
+
+impl Rounds {
+    /// Adds the figures of a round, and returns the median of each of their rows so far. It has the cost of the middle round.
+    pub fn add(&mut self, kind: Kind, figures: Figures) -> Figures {
+        let add = |(id, figure): (String, Figure)| {
+            let all = self.0.entry((kind, id.clone())).or_default();
+            all.push(figure);
+            all.sort_by(|one, other| one.value.total_cmp(&other.value));
+            let value = median(&Vec::from_iter(all.iter().map(|figure| figure.value)));
+            let range = all[all.len() - 1].value - all[0].value;
+            let spread = (all.len() > 1).then(|| range / 2.0 / value);
+            (id, Figure { value, spread, cost: all[all.len() / 2].cost })
+        };
+        figures.into_iter().map(add).collect()
+    }
+}
 
 /// The figures of one system.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -39,12 +63,14 @@ pub struct Results {
     pub machine: String,
     pub scale: Scale,
     pub systems: BTreeMap<Kind, SystemResults>,
+    /// The floors in the most recent run.
+    pub floors: Vec<Floor>,
 }
 
 impl Results {
     /// Results without figures.
     pub fn new(machine: String, scale: Scale) -> Results {
-        Results { machine, scale, systems: BTreeMap::new() }
+        Results { machine, scale, systems: BTreeMap::new(), floors: Vec::new() }
     }
 
     /// Reads the file if it exists. Fails if its figures are not comparable with those of this run.
@@ -96,10 +122,11 @@ impl Results {
         self.systems.values().any(|system| system.figures.contains_key(row.id))
     }
 
-    /// How many times better Brickyard is than the better of the measured peers.
+    /// How many times better Brickyard is than the best of the measured peers.
     pub fn ratio(&self, row: &Row) -> Option<f64> {
         let ours = self.figure(Kind::Brickyard, row)?.value;
-        let peers = [Kind::MooseFs, Kind::GlusterFs].into_iter().filter_map(|peer| self.figure(peer, row));
+        let peers =
+            Kind::ALL.into_iter().filter(|kind| kind.is_peer()).filter_map(|peer| self.figure(peer, row));
         peers.map(|theirs| row.unit.ratio(ours, theirs.value)).min_by(f64::total_cmp)
     }
 
@@ -139,7 +166,11 @@ impl Results {
     pub fn example(values: &[(Kind, &str, f64)]) -> Results {
         let mut results = Results::new("a test machine".to_owned(), Scale::FULL);
         for &(kind, id, value) in values {
-            results.merge(kind, "1.0", Figures::from([(id.to_owned(), Figure { value, cost: None })]));
+            results.merge(
+                kind,
+                "1.0",
+                Figures::from([(id.to_owned(), Figure { value, spread: None, cost: None })]),
+            );
         }
         results
     }
@@ -171,11 +202,25 @@ mod tests {
         stored.merge(
             Brickyard,
             "1.0",
-            Figures::from([("stall".to_owned(), Figure { value: 9.0, cost: None })]),
+            Figures::from([("stall".to_owned(), Figure { value: 9.0, spread: None, cost: None })]),
         );
         let expected = [(Brickyard, "stall", 9.0), (Brickyard, "load", 2.0), (MooseFs, "stall", 3.0)];
         assert_eq!(stored, Results::example(&expected));
         Ok(())
+    }
+
+    #[test]
+    fn rounds_give_the_median_and_the_spread() {
+        let mut rounds = Rounds::default();
+        let mut add = |kind, value| {
+            let figure = Figure { value, spread: None, cost: None };
+            let median = rounds.add(kind, Figures::from([("stall".to_owned(), figure)]))["stall"];
+            (median.value, median.spread)
+        };
+        assert_eq!(add(Brickyard, 6.0), (6.0, None));
+        assert_eq!(add(MooseFs, 100.0), (100.0, None));
+        assert_eq!(add(Brickyard, 2.0), (4.0, Some(0.5)));
+        assert_eq!(add(Brickyard, 5.0), (5.0, Some(0.4)));
     }
 
     /// Figures of another scale or machine cannot enter a comparison.

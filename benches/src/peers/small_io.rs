@@ -23,10 +23,12 @@ const DEPTHS: [u64; 2] = [1, 16];
 /// Write steps are numbered from 1.
 const INITIAL_STEP: u64 = 0;
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Access {
     Read,
     Write,
+    /// The client may buffer the write.
+    BufferedWrite,
 }
 
 /// Measures the rows of the group.
@@ -41,9 +43,11 @@ pub fn run(bench: &mut Bench) -> Result<()> {
         bench.drop_caches()?;
         measure(bench, Access::Read, depth, INITIAL_STEP)?;
     }
-    for (step, depth) in (1..).zip(DEPTHS) {
+    let steps = [Access::BufferedWrite, Access::Write].map(|access| DEPTHS.map(|depth| (access, depth)));
+    for (step, &(access, depth)) in (1..).zip(steps.as_flattened()) {
+        bench.system.buffer_direct_writes(access == Access::BufferedWrite);
         bench.drop_caches()?;
-        let writes = measure(bench, Access::Write, depth, step)?;
+        let writes = measure(bench, access, depth, step)?;
         let found = count_pages_of(step, &bench.path(1, &file(depth)), bytes)?;
         ensure!(found == writes, "fio wrote {writes} pages, but another client finds {found}");
     }
@@ -59,7 +63,7 @@ fn file(depth: u64) -> String {
 fn measure(bench: &mut Bench, access: Access, depth: u64, step: u64) -> Result<u64> {
     let (direction, options) = match access {
         Access::Read => ("read", ["--do_verify=1", "--verify_fatal=1"]),
-        Access::Write => ("write", ["--do_verify=0", "--end_fsync=1"]),
+        Access::Write | Access::BufferedWrite => ("write", ["--do_verify=0", "--end_fsync=1"]),
     };
     let mut fio = Command::new("fio");
     fio.args(["--name=small-io", "--output-format=json", "--thread", "--ioengine=libaio", "--direct=1"])
@@ -78,7 +82,12 @@ fn measure(bench: &mut Bench, access: Access, depth: u64, step: u64) -> Result<u
     let totals = &report["jobs"][0][direction];
     let operations = totals["total_ios"].as_u64().context("fio reports no number of operations")?;
     let rate = totals["iops"].as_f64().context("fio reports no rate")?;
-    bench.record(&format!("rand{direction}-{depth}"), rate, Some(timed.cost.per(operations as f64)))?;
+    let variant = if access == Access::BufferedWrite { "-buffered" } else { "" };
+    bench.record(
+        &format!("rand{direction}{variant}-{depth}"),
+        rate,
+        Some(timed.cost.per(operations as f64)),
+    )?;
     Ok(operations)
 }
 

@@ -13,6 +13,7 @@ use super::brickyard::Brickyard;
 use super::glusterfs::GlusterFs;
 use super::local::LocalDisk;
 use super::moosefs::MooseFs;
+use super::seaweedfs::SeaweedFs;
 
 /// Hosts that store file data.
 pub const DISK_HOSTS: usize = 6;
@@ -31,13 +32,20 @@ pub enum Kind {
     Brickyard,
     MooseFs,
     GlusterFs,
+    SeaweedFs,
     /// The disk that the others keep their data on. It is a reference, and no peer.
     Local,
 }
 
 impl Kind {
     /// All systems, in the order of the report's columns.
-    pub const ALL: [Kind; 4] = [Kind::Brickyard, Kind::MooseFs, Kind::GlusterFs, Kind::Local];
+    pub const ALL: [Kind; 5] =
+        [Kind::Brickyard, Kind::MooseFs, Kind::GlusterFs, Kind::SeaweedFs, Kind::Local];
+
+    /// Whether Brickyard's ratios are to this system.
+    pub fn is_peer(self) -> bool {
+        !matches!(self, Kind::Brickyard | Kind::Local)
+    }
 
     /// The name in reports.
     pub fn name(self) -> &'static str {
@@ -45,6 +53,7 @@ impl Kind {
             Kind::Brickyard => "Brickyard",
             Kind::MooseFs => "MooseFS",
             Kind::GlusterFs => "GlusterFS",
+            Kind::SeaweedFs => "SeaweedFS",
             Kind::Local => "local disk",
         }
     }
@@ -55,6 +64,7 @@ impl Kind {
             Kind::Brickyard => Box::new(Brickyard::start(hardware)?),
             Kind::MooseFs => Box::new(MooseFs::start(hardware)?),
             Kind::GlusterFs => Box::new(GlusterFs::start(hardware)?),
+            Kind::SeaweedFs => Box::new(SeaweedFs::start(hardware)?),
             Kind::Local => Box::new(LocalDisk::start(hardware)?),
         };
         system.set_links(Links::Gigabit)?;
@@ -112,6 +122,10 @@ pub trait System {
     fn drop_server_caches(&mut self) -> Result<()> {
         Ok(())
     }
+
+    /// Says whether direct writes may return when the client has buffered them, from the next mount on. The peers always
+    /// buffer them.
+    fn buffer_direct_writes(&mut self, _is_allowed: bool) {}
 
     /// The RPC counters of these clients, if the system has any.
     fn rpc_counts(&self, _clients: Range<usize>) -> Result<Option<RpcCounts>> {
