@@ -121,12 +121,6 @@ fn scattered_sectors_cost_the_link_less_than_twice_their_bytes() -> Result<()> {
     scattered_over_the_link(512, sized(1000, 4000)?)
 }
 
-/// What is said about a chunk must not cost more than a record of it.
-#[test]
-fn a_record_in_each_of_many_files_costs_the_link_less_than_twice_its_bytes() -> Result<()> {
-    records_in_files(2000, 1, Record::Within(100), |_| Ok(()))
-}
-
 /// It is killed, and finds on its disk what was written.
 #[test]
 fn records_cost_the_link_no_more_after_a_restart_of_the_survivor() -> Result<()> {
@@ -136,22 +130,9 @@ fn records_cost_the_link_no_more_after_a_restart_of_the_survivor() -> Result<()>
     })
 }
 
-/// A list of them would weigh as much as the changes.
-#[test]
-fn files_that_have_not_changed_cost_the_link_next_to_nothing() -> Result<()> {
-    let files = sized(2000, 8000)?;
-    records_in_files(files, files as usize / 200, Record::Within(300), |_| Ok(()))
-}
-
-/// What they have lost is not counted as changed.
-#[test]
-fn files_that_are_written_anew_cost_the_link_less_than_twice_their_bytes() -> Result<()> {
-    records_in_files(1000, 1, Record::Alone(500), |_| Ok(()))
-}
-
 /// So many bytes for a file.
 #[derive(Clone, Copy)]
-enum Record {
+pub enum Record {
     /// Over some that it has.
     Within(usize),
     /// In place of all.
@@ -159,7 +140,7 @@ enum Record {
 }
 
 /// Of so many small files one in `every` gets a record; `then` befalls the brick that has them.
-fn records_in_files(
+pub fn records_in_files(
     files: u64,
     every: usize,
     record: Record,

@@ -170,7 +170,8 @@ impl Site {
     }
 }
 
-fn follow_the_page(kills: bool) -> Result<()> {
+/// With `kills`, each command is killed at each of its steps, and run again.
+pub fn follow_the_page(kills: bool) -> Result<()> {
     let mut hosts = Fresh::bare(3, 2)?;
     hosts.set_up()?;
     ["server3", "server2", "node1"].iter().try_for_each(|name| hosts.join(name))?;
@@ -224,9 +225,4 @@ fn follow_the_page(kills: bool) -> Result<()> {
 #[test]
 fn the_page_on_hosts_is_true() -> Result<()> {
     follow_the_page(false)
-}
-
-#[test]
-fn each_command_of_the_page_is_killed_at_each_step() -> Result<()> {
-    follow_the_page(true)
 }
