@@ -19,8 +19,8 @@ use crate::cluster::grants::Admission;
 use crate::cluster::rules;
 use crate::cluster::{Cluster, grants, heartbeat, holdings, probe, relay, roles, saved_map};
 use crate::config::{Config, REFUSED_FOR, SILENT_FOR};
-use crate::disk::Disk;
 use crate::disk::gauges::{self, Gauges, Reading};
+use crate::disk::{Disk, precedence};
 use crate::metrics::Metrics;
 use crate::read::{Reads, data, list, stale, version_query};
 use crate::repair::{Repair, blocks, defragment, drain, handoff, paths, recheck, scrub};
@@ -157,6 +157,8 @@ impl Brick {
             }
             R::Commit => {
                 self.metrics.commits.add(1);
+                let is_slow = || self.gauges.read().service_time >= precedence::SLOW_FROM;
+                let _first = (*call.goes_first && is_slow()).then(|| disk.pool.hold_bulk_jobs());
                 disk.commit().await.map(|()| BrickReply::Committed { boot: cluster.boot })
             }
 

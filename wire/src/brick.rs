@@ -54,12 +54,14 @@ pub struct BrickCall {
     pub request: BrickRequest,
     /// A restricted client's grants for the files that the request names.
     pub grants: Since<4, Vec<AccessGrant>>,
+    /// For a [`BrickRequest::Commit`]: a program waits for it, and has written little. A slow disk holds its streams back.
+    pub goes_first: Since<6, bool>,
 }
 
 impl BrickCall {
     /// A call without grants.
     pub fn new(brick: BrickId, map: MapEpoch, request: BrickRequest) -> BrickCall {
-        BrickCall { brick, map, request, grants: Since::default() }
+        BrickCall { brick, map, request, grants: Since::default(), goes_first: Since::default() }
     }
 }
 

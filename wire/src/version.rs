@@ -55,6 +55,8 @@ pub const HOST_EVENTS: u16 = 6;
 /// From this cluster version on, the administrator can [accept findings](crate::meta::DesiredState::accepted), the status
 /// names credentials that will expire, and data can get its second copy by itself.
 pub const VERDICT: u16 = 6;
+/// From this cluster version on, a small commit can [go first](crate::brick::BrickCall::goes_first) at the disk.
+pub const COMMITS_FIRST: u16 = 6;
 
 /// A cluster version below [`OLDEST_VERSION`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -54,7 +54,7 @@ pub async fn relay(
     let known = cluster.map();
     let Some(endpoint) = known.endpoint_of(to) else { return Err(Status::OldMap(known.epoch)) };
     cluster.metrics.relayed.add(1);
-    let call = BrickCall { brick: to, map, request, grants: grants.into() };
+    let call = BrickCall { grants: grants.into(), ..BrickCall::new(to, map, request) };
     let deadline = Instant::now() + PEER_DEADLINE;
     match cluster.net.request::<BrickProtocol>(endpoint, &call, payload, deadline).await {
         Ok(answer) => Ok(answer),

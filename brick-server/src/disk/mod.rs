@@ -5,6 +5,7 @@ pub mod commit;
 pub mod gauges;
 pub mod locks;
 pub mod pool;
+pub mod precedence;
 mod reads;
 pub mod running_reads;
 

@@ -7,6 +7,7 @@
 //! 2. The pool knows how long a new job would wait, so that the brick can reject new work in time
 //!    (`wait_follows_the_queue_and_the_time_of_jobs`).
 //! 3. Requesters take turns, and each waits only as long as its own turns take (`users_take_turns_at_a_held_disk`).
+//! 4. Bulk jobs wait while a small commit has [precedence](super::precedence) (`held_bulk_jobs_start_after_the_commit`).
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -17,6 +18,8 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::oneshot;
 use wire::fair::{self, Requester};
+
+use super::precedence::{Limit, Precedence};
 
 #[cfg(test)]
 type Delay = Box<dyn Fn() -> std::time::Duration + Send + Sync>;
@@ -58,24 +61,32 @@ struct Queue {
     /// The moving average of the time that a job takes.
     job_time: Duration,
     completed: u64,
-    /// How many more threads may run bulk jobs.
+    /// How many threads may run bulk jobs.
     bulk_threads: usize,
+    running_bulk_jobs: usize,
+    precedence: Precedence,
     closed: bool,
 }
 
 impl Queue {
+    /// The present limit on bulk jobs. A closed pool has none, so that its last jobs run.
+    fn limit(&self) -> Option<Limit> {
+        self.precedence.limit(Instant::now()).filter(|_| !self.closed)
+    }
+
     /// Takes the next job that may start.
-    fn next(&mut self) -> Option<Waiting> {
+    fn next(&mut self, limit: Option<Limit>) -> Option<Waiting> {
         if let Some(urgent) = self.urgent.pop_front() {
             return Some(urgent);
         }
-        let job = self.jobs.take(|job| job.cost != Cost::Bulk || self.bulk_threads > 0)?;
-        self.bulk_threads -= usize::from(job.cost == Cost::Bulk);
+        let has_room = self.running_bulk_jobs < limit.map_or(self.bulk_threads, |limit| limit.jobs);
+        let job = self.jobs.take(|job| job.cost != Cost::Bulk || has_room)?;
+        self.running_bulk_jobs += usize::from(job.cost == Cost::Bulk);
         Some(job)
     }
 
     fn record_end(&mut self, cost: Cost, took: Duration) {
-        self.bulk_threads += usize::from(cost == Cost::Bulk);
+        self.running_bulk_jobs -= usize::from(cost == Cost::Bulk);
         self.job_time = (15 * self.job_time + took) / 16;
         self.completed += 1;
     }
@@ -112,6 +123,16 @@ pub struct Pool {
     /// Instead of threads: jobs become tasks that run after this long.
     #[cfg(test)]
     delay: Option<Delay>,
+}
+
+/// Gives a commit precedence over bulk jobs until it is dropped.
+pub struct Hold<'a>(&'a Shared);
+
+impl Drop for Hold<'_> {
+    fn drop(&mut self) {
+        self.0.lock().precedence.end_commit(Instant::now());
+        self.0.wake.notify_one();
+    }
 }
 
 /// A job was not carried out.
@@ -209,6 +230,12 @@ impl Pool {
         take.await.map_err(|_| PoolError::Panicked)
     }
 
+    /// Holds bulk jobs back for a small commit.
+    pub fn hold_bulk_jobs(&self) -> Hold<'_> {
+        self.shared.lock().precedence.begin_commit(Instant::now());
+        Hold(&self.shared)
+    }
+
     /// The state of the queue.
     pub fn backlog(&self) -> Backlog {
         self.shared.lock().backlog()
@@ -234,12 +261,16 @@ impl Pool {
 fn work(shared: &Shared) {
     let mut queue = shared.lock();
     loop {
-        let Some(Waiting { cost, job, .. }) = queue.next() else {
+        let limit = queue.limit();
+        let Some(Waiting { cost, job, .. }) = queue.next(limit) else {
             // The threads that run bulk jobs take those that are left.
             if queue.closed {
                 return;
             }
-            shared.wake.wait(&mut queue);
+            match limit {
+                Some(Limit { until, .. }) => drop(shared.wake.wait_until(&mut queue, until)),
+                None => shared.wake.wait(&mut queue),
+            }
             continue;
         };
         drop(queue);
@@ -308,6 +339,28 @@ mod tests {
         let order = Vec::from_iter(order.try_iter());
         assert_eq!(order[..6], ["urgent", "flood", "small", "flood", "bulk", "flood"]);
         assert_eq!(order.len(), 23);
+    }
+
+    #[tokio::test]
+    async fn held_bulk_jobs_start_after_the_commit() {
+        let mut queue = Queue { bulk_threads: 4, ..Queue::default() };
+        for cost in [Cost::Bulk, Cost::Bulk, Cost::Bulk, Cost::Small] {
+            queue
+                .jobs
+                .push(Requester::User(1), Waiting { cost, since: Instant::now(), job: Box::new(|| {}) });
+        }
+        let mut start = |jobs: Option<usize>| {
+            let limit = jobs.map(|jobs| Limit { jobs, until: Instant::now() });
+            Vec::from_iter(std::iter::from_fn(|| queue.next(limit)).map(|job| job.cost))
+        };
+        assert_eq!(start(Some(0)), [Cost::Small]);
+        assert_eq!(start(Some(1)), [Cost::Bulk]);
+        assert_eq!(start(None), [Cost::Bulk; 2]);
+
+        // A commit that never ends does not stop the streams.
+        let pool = Pool::start("test", 2, 16).unwrap();
+        let _hold = pool.hold_bulk_jobs();
+        assert_eq!(pool.run_as(Cost::Bulk, || 7).await, Ok(7));
     }
 
     #[tokio::test]

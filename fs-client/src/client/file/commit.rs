@@ -26,6 +26,8 @@ use crate::error::Error;
 const COMMITTED_WITHIN_SECS: i64 = 60;
 /// How long an operation waits for a write-back that it can do without. The bricks may be down or full.
 const PATIENCE: Duration = Duration::from_secs(3);
+/// A commit of at most so many bytes of a file goes first at the disk, if a program waits for it.
+const SMALL_COMMIT_BYTES: u64 = 256 << 10;
 /// The least time between two searches for files to write back.
 const SEARCH_EVERY: Duration = Duration::from_millis(5);
 
@@ -168,6 +170,8 @@ impl Files {
         retry: &mut Retry<'_>,
     ) -> Round {
         let round = inode.state().begin_commit(barrier);
+        let is_small = inode.state().writeback.unstable_bytes() <= SMALL_COMMIT_BYTES;
+        let urgency = if urgency == Urgency::Now && is_small { Urgency::First } else { urgency };
         let commits = self.rpc.commit(&round.holders, urgency, retry).await;
         let is_durable = self.update(inode, |state| {
             state.writeback.committed(&round, |holders| commits.judge(holders));

@@ -168,19 +168,7 @@ impl Rpc {
         self.map().epoch
     }
 
-    /// One attempt of one call.
-    pub(super) async fn brick_once(
-        &self,
-        map: &ClusterMap,
-        brick: BrickId,
-        request: BrickRequest,
-        payload: Bytes,
-        deadline: Instant,
-    ) -> Result<(BrickReply, Bytes), CallError> {
-        self.granted_once(map, brick, (request, &[]), payload, deadline).await
-    }
-
-    /// The same for a request about a file, with the grants for it.
+    /// One attempt of a request about a file, with the grants for it.
     pub(super) async fn granted_once(
         &self,
         map: &ClusterMap,
@@ -189,6 +177,19 @@ impl Rpc {
         payload: Bytes,
         deadline: Instant,
     ) -> Result<(BrickReply, Bytes), CallError> {
+        let call = BrickCall { grants: Since(grants.to_vec()), ..BrickCall::new(brick, map.epoch, request) };
+        self.call_once(map, call, payload, deadline).await
+    }
+
+    /// Sends a call to its brick, through another one if there is no direct path.
+    pub(super) async fn call_once(
+        &self,
+        map: &ClusterMap,
+        mut call: BrickCall,
+        payload: Bytes,
+        deadline: Instant,
+    ) -> Result<(BrickReply, Bytes), CallError> {
+        let brick = call.brick;
         let through = self.detour(map, brick);
         let asked = through.unwrap_or(brick);
         let Some(endpoint) = map.endpoint_of(asked) else {
@@ -197,8 +198,10 @@ impl Rpc {
         };
         add(&self.metrics.brick_calls, 1);
         let _counted = Counted::new(self.loads.of(asked));
-        let request = if through.is_some() { request.to_relay(brick)? } else { request };
-        let call = BrickCall { brick: asked, map: map.epoch, request, grants: Since(grants.to_vec()) };
+        if through.is_some() {
+            call.request = call.request.to_relay(brick)?;
+            call.brick = asked;
+        }
         let life = |brick: BrickId| map.bricks.get(&brick).map(|info| info.boot);
         let ended = |brick: BrickId, detail: &str| {
             self.loads.shun(brick);

@@ -15,11 +15,12 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
-use wire::brick::{BrickReply, BrickRequest};
+use wire::brick::{BrickCall, BrickReply, BrickRequest};
 use wire::durability::{Holders, Verdict};
 use wire::id::{BootId, BrickId};
 use wire::map::ClusterMap;
 use wire::net::{CallError, NetError};
+use wire::version::{COMMITS_FIRST, Since};
 
 use super::retry::Retry;
 use super::{Rpc, Service};
@@ -37,6 +38,8 @@ const MAX_ATTEMPTS: u32 = 3;
 /// How long a commit may wait for others to share it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Urgency {
+    /// It is sent at once, and goes first at the disk. A program waits for it, and has written little.
+    First,
     /// It is sent at once.
     Now,
     /// A program waits for several files.
@@ -127,24 +130,26 @@ impl Rpc {
     }
 
     async fn commit_in_batch(&self, brick: BrickId, urgency: Urgency) -> Result<BootId, Error> {
-        if urgency == Urgency::Now {
-            return self.commit_brick(brick).await;
+        if matches!(urgency, Urgency::First | Urgency::Now) {
+            return self.commit_brick(brick, urgency).await;
         }
         let batch = self.batches.join(brick, urgency, Instant::now());
         let commit = || async {
             sleep_until(batch.due).await;
-            self.commit_brick(brick).await
+            self.commit_brick(brick, urgency).await
         };
         batch.reply.get_or_init(commit).await.clone()
     }
 
     /// Makes a brick's acknowledged writes durable. Returns the brick's incarnation.
-    async fn commit_brick(&self, brick: BrickId) -> Result<BootId, Error> {
+    async fn commit_brick(&self, brick: BrickId, urgency: Urgency) -> Result<BootId, Error> {
         let mut attempt = 1;
         loop {
             let map = self.map();
             let deadline = Instant::now() + self.config.attempt_timeout * TIMEOUT_FACTOR.pow(attempt);
-            match self.brick_once(&map, brick, BrickRequest::Commit, Bytes::new(), deadline).await {
+            let goes_first = Since(urgency == Urgency::First && map.version() >= COMMITS_FIRST);
+            let call = BrickCall { goes_first, ..BrickCall::new(brick, map.epoch, BrickRequest::Commit) };
+            match self.call_once(&map, call, Bytes::new(), deadline).await {
                 Ok((BrickReply::Committed { boot }, _)) => return Ok(boot),
                 Ok(_) => return Err(Error::unexpected(format!("brick {brick}"), "committed")),
                 // A hung disk, a dead brick or a broken connection ends an attempt long before its deadline.

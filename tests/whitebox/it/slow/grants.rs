@@ -176,7 +176,8 @@ impl Program {
         bytes: usize,
     ) -> Result<Result<(), Status>> {
         let (brick, until) = (self.head(chunk)?, Instant::now() + LIMIT);
-        let call = BrickCall { brick, map: self.map.epoch, request, grants: Since(grants.to_vec()) };
+        let call =
+            BrickCall { grants: Since(grants.to_vec()), ..BrickCall::new(brick, self.map.epoch, request) };
         let endpoint = self.map.bricks[&brick].endpoint;
         loop {
             let payload = vec![0xee; bytes].into();
