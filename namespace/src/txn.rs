@@ -1,7 +1,7 @@
 //! The transaction that collects the changes of one batch on top of the state. Each command in it is atomic.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::Serialize;
@@ -67,6 +67,8 @@ pub struct Txn<'a> {
     undo: Vec<(Vec<u8>, PriorChange)>,
     /// The directories that the current command has read.
     read_dirs: RefCell<Vec<Ino>>,
+    /// The inodes that the current command creates. `base` has no record of them, so it is not read for any.
+    new_inodes: BTreeSet<Ino>,
     /// The committed commands that have changed an inode.
     pub footprints: Vec<Footprint>,
     /// The time of the current command.
@@ -118,6 +120,7 @@ impl<'a> Txn<'a> {
             changes: Changes::new(),
             undo: Vec::new(),
             read_dirs: RefCell::default(),
+            new_inodes: BTreeSet::new(),
             footprints: Vec::new(),
             at: Timestamp::default(),
             counters,
@@ -138,6 +141,7 @@ impl<'a> Txn<'a> {
         self.at = at;
         self.undo.clear();
         self.read_dirs.get_mut().clear();
+        self.new_inodes.clear();
         self.map_changed = false;
         Savepoint {
             counters: self.counters.clone(),
@@ -280,7 +284,7 @@ impl<'a> Txn<'a> {
         }
         let value_before = |key: &[u8], before: Option<&PriorChange>| match before {
             Some(Some(value)) => Ok(value.clone()),
-            Some(None) => self.base.get(key),
+            Some(None) => self.base_of(key).get(key),
             None => self.get(key),
         };
         let former = found.into_iter().map(|(ino, [inode, place])| {
@@ -309,6 +313,16 @@ impl<'a> Txn<'a> {
             }
         }
         Ok(prior)
+    }
+
+    /// Records that the command creates an inode with a number that has never been used.
+    pub fn note_new_inode(&mut self, ino: Ino) {
+        self.new_inodes.insert(ino);
+    }
+
+    /// The state below the changes, as far as it can have this key.
+    fn base_of(&self, key: &[u8]) -> &dyn Read {
+        if keys::inode_of(key).is_some_and(|ino| self.new_inodes.contains(&ino)) { &Empty } else { self.base }
     }
 
     /// Writes a record.
@@ -390,10 +404,26 @@ impl<'a> Txn<'a> {
 
 impl Read for Txn<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
-        Overlay { base: self.base, changes: &self.changes }.get(key)
+        Overlay { base: self.base_of(key), changes: &self.changes }.get(key)
     }
 
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), Error> {
-        Overlay { base: self.base, changes: &self.changes }.scan(from, to, visit)
+        let is_of_one_inode =
+            from.get(..keys::NUMBERED_BYTES).is_some_and(|prefix| *to <= *keys::after(prefix));
+        let base = if is_of_one_inode { self.base_of(from) } else { self.base };
+        Overlay { base, changes: &self.changes }.scan(from, to, visit)
+    }
+}
+
+/// A state without records.
+struct Empty;
+
+impl Read for Empty {
+    fn get(&self, _key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
+        Ok(None)
+    }
+
+    fn scan(&self, _from: &[u8], _to: &[u8], _visit: &mut Visit<'_>) -> Result<(), Error> {
+        Ok(())
     }
 }

@@ -476,6 +476,15 @@ pub fn first(key: &[u8]) -> Option<u64> {
     key.get(1..9)?.try_into().ok().map(u64::from_be_bytes)
 }
 
+/// The length of a key's tag and first number.
+pub const NUMBERED_BYTES: usize = 9;
+
+/// The inode with which a record is created and deleted, for the kinds that the creation of a file reads.
+pub fn inode_of(key: &[u8]) -> Option<Ino> {
+    let is_of_inode = matches!(key.first()?, b'I' | b'D' | b'R' | b'P' | b'N' | b'W' | b'v' | b'O' | b'Q');
+    first(key).filter(|_| is_of_inode).map(Ino)
+}
+
 /// The second number after a key's tag.
 pub fn second(key: &[u8]) -> Option<u64> {
     key.get(9..17)?.try_into().ok().map(u64::from_be_bytes)

@@ -27,6 +27,7 @@ mod raft_membership;
 mod raft_store;
 mod random;
 mod recheck;
+mod record_counts;
 mod repair;
 mod repair_cases;
 mod repair_random;

@@ -155,6 +155,9 @@ pub fn use_reserved(txn: &mut Txn<'_>, ino: Ino) -> TxnResult<bool> {
     }
     let is_new = txn.get(&keys::inode(ino))?.is_none();
     txn.reserved_ino = is_new.then_some(ino);
+    if is_new {
+        txn.note_new_inode(ino);
+    }
     Ok(is_new)
 }
 

@@ -81,7 +81,7 @@ impl Namespace {
     }
 
     /// Whether the client has reached the namespace recently. If no flush proves that, it triggers a renewal in time.
-    fn is_heard(&self) -> bool {
+    pub(super) fn is_heard(&self) -> bool {
         let silent = self.rpc.session.silent_for();
         if silent >= DELEGATION_USED_UNHEARD_FOR / 2 {
             self.rpc.session.hurry.notify_one();
@@ -370,9 +370,7 @@ impl Namespace {
             });
             return closed.is_some();
         };
-        let first = state.taken + 1 - state.steps.len() as u64;
-        let step = last.checked_sub(first).and_then(|place| state.steps.get_mut(place as usize));
-        if let Some(DelegatedOp::Create { is_open, .. }) = step.map(|step| &mut step.op) {
+        if let Some(is_open) = state.queued_creation(ino, last) {
             // No other party has seen the file open.
             *is_open = false;
         } else {
@@ -458,6 +456,16 @@ impl State {
         let child = self.trees.look_up(parent, name).flatten();
         self.roots.get(&parent).is_some_and(|root| !root.covers_files)
             && child.is_some_and(|child| child.kind != FileKind::Directory && !self.trees.is_own(child.ino))
+    }
+
+    /// The flag `is_open` of the step that creates a file, if that is still queued. `last` is the file's last step.
+    fn queued_creation(&mut self, ino: Ino, last: u64) -> Option<&mut bool> {
+        let first = self.taken + 1 - self.steps.len() as u64;
+        let queued = self.steps.iter_mut().take((last + 1).saturating_sub(first) as usize);
+        queued.rev().find_map(|step| match &mut step.op {
+            DelegatedOp::Create { ino: created, is_open, .. } if *created == ino => Some(is_open),
+            _ => None,
+        })
     }
 
     /// The changes of the last queued step together with `newer` ones, if one step can make both.
