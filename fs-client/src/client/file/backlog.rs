@@ -1,5 +1,6 @@
-//! New files that were closed without waiting. The client sends their data in batches. No other client can use such a
-//! file yet: it was created under a delegation, or on an exclusive mount.
+//! New files that were closed without waiting. The client sends their data in batches. Such a file was created on an
+//! exclusive mount, under a delegation, or as one of many in a directory that other clients use too. A client that reads
+//! it recalls its write lease.
 //!
 //! 1. A `close` waits as usual unless the write-back is expected to succeed, because no program may see a later error
 //!    (`close_waits_when_a_brick_is_nearly_full`).
@@ -73,20 +74,27 @@ impl Backlog {
 impl Files {
     /// Puts a file that is being closed into the backlog, if rule 1 allows that. Returns whether it did.
     pub(crate) fn write_back_after_close(&self, inode: &Arc<Inode>) -> bool {
-        let (is_plain, has_first_grant) = {
+        let (is_plain, has_first_grant, created_in) = {
             let state = inode.state();
             let has_first_grant =
                 state.writeback.lease.grant().is_some_and(|grant| grant.version == DataVersion(0));
-            (state.is_exclusive() && state.guards.is_empty() && !state.is_full, has_first_grant)
+            (
+                state.is_exclusive() && state.guards.is_empty() && !state.is_full,
+                has_first_grant,
+                state.created_in,
+            )
         };
-        let is_private = || match self.rpc.config.sharing {
+        let is_new = || match self.rpc.config.sharing {
             Sharing::Sole => has_first_grant,
-            Sharing::Shared => self.namespace.works_here() && self.namespace.is_own(inode.ino),
+            Sharing::Shared if self.namespace.is_own(inode.ino) => self.namespace.works_here(),
+            Sharing::Shared => {
+                has_first_grant && created_in.is_some_and(|dir| self.namespace.is_filling(dir))
+            }
         };
         let is_taken = is_plain
             && self.rpc.has_room()
             && !self.locks.is_any(inode.ino)
-            && is_private()
+            && is_new()
             && self.backlog.add(inode);
         inode.state().upkeep.is_backlogged |= is_taken;
         is_taken

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
 use wire::id::Ino;
 use wire::map::ROLLBACK_EPOCH_GAP;
-use wire::meta::{Attr, FLAGS_XATTR, FsReply, FsRequest, LeaseRequest};
+use wire::meta::{Attr, DiskSpace, FLAGS_XATTR, FsReply, FsRequest, LeaseRequest};
 use wire::timing::REQUEST_APPLIED_WITHIN;
 
 use super::super::guards;
@@ -31,7 +31,8 @@ const LOOK: Duration = Duration::from_secs(1);
 pub(super) const MANY: u32 = 3;
 /// If each comes within this time after the one before.
 const SOON: Duration = Duration::from_secs(2);
-/// How long the client avoids a directory that other clients need. The time grows with each recall.
+/// How long the client avoids a directory after its second recall. The time grows with each further one. A single recall
+/// is only a hand-over.
 const SHARED: Duration = Duration::from_secs(10);
 const MOST_SHARED: Duration = Duration::from_secs(3600);
 /// The same for a directory that was released for an operation that only the namespace can do.
@@ -150,12 +151,16 @@ fn shows_more_than_names(request: &FsRequest) -> bool {
 }
 
 impl State {
-    /// Marks a delegation for release. It is not acquired again for a while.
+    /// Marks a delegation for release, and decides for how long it is not acquired again.
     pub(super) fn give(&mut self, dir: Ino, others_need_it: bool) {
         let (first, most) = if others_need_it { (SHARED, MOST_SHARED) } else { (ASKED, MOST_ASKED) };
         let changes = self.changes(dir);
         let recent = changes.not_before.filter(|(until, _)| until.elapsed() < FORGOTTEN);
-        let wait = recent.map_or(first, |(_, last)| (last * 4).clamp(first, most.max(last)));
+        let wait = match recent {
+            Some((_, last)) => (last * 4).clamp(first, most.max(last)),
+            None if others_need_it => Duration::ZERO,
+            None => first,
+        };
         changes.not_before = Some((Instant::now() + wait, wait));
         *self.giving.entry(dir).or_default() += 1;
         self.tasks.push(Task::Give(dir));
@@ -288,6 +293,14 @@ impl Namespace {
             }
             settled.await;
         }
+    }
+
+    /// Whether programs here create so many entries in a directory that the client would like its delegation.
+    pub(crate) fn is_filling(&self, dir: Ino) -> bool {
+        let is_busy = |changes: &Changes| changes.in_a_row >= MANY && changes.last.elapsed() < SOON;
+        self.delegations.state.lock().changing.get(&dir).is_some_and(is_busy)
+            && self.is_heard()
+            && self.rpc.namespace_space() != DiskSpace::Exhausted
     }
 
     /// Flushes the steps that a request may depend on. Returns `None` if delegations do not concern the request, or if
@@ -490,7 +503,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_frequent_recalls_lengthen_the_wait() {
         let mut state = State::default();
-        for (pause, wait) in [(SHARED, SHARED), (SHARED, SHARED * 4), (FORGOTTEN * 2, SHARED)] {
+        for (pause, wait) in [
+            (SHARED, Duration::ZERO),
+            (SHARED, SHARED),
+            (SHARED, SHARED * 4),
+            (FORGOTTEN * 2, Duration::ZERO),
+        ] {
             tokio::time::advance(pause).await;
             state.give(Ino(1), true);
             assert_eq!(state.changes(Ino(1)).not_before.map(|(_, wait)| wait), Some(wait));

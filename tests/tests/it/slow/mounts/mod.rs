@@ -8,6 +8,7 @@ pub mod import;
 pub mod listings;
 pub mod memory;
 pub mod mounting;
+pub mod request_counts;
 pub mod small_files;
 pub mod streams;
 pub mod suites;
