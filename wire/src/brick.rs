@@ -9,6 +9,7 @@
 mod layers;
 mod need;
 mod remote;
+mod scatter;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -24,6 +25,7 @@ use crate::version::{Added, Since};
 pub use layers::{Below, LayerQuery, LayerRead, Mask, Merge, Overlay, OverlayPayload};
 pub use need::{LayerBytes, Need};
 pub use remote::{Remote, RemoteRead, RemoteReader};
+pub use scatter::Scatter;
 
 /// A chain at the epoch that the caller knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,6 +96,8 @@ pub enum WriteOp {
     Overlay(Added<4, Overlay>),
     /// Takes the blocks of the layer above.
     Merge(Added<4, Merge>),
+    /// Writes several separate blocks.
+    Scatter(Added<6, Scatter>),
 }
 
 impl WriteOp {
@@ -101,7 +105,7 @@ impl WriteOp {
     pub fn source(&self) -> Option<ChunkKey> {
         match *self {
             WriteOp::Clone { from, .. } | WriteOp::Merge(Added(Merge { from, .. })) => Some(from),
-            WriteOp::Write { .. } | WriteOp::Punch { .. } | WriteOp::Overlay(_) => None,
+            WriteOp::Write { .. } | WriteOp::Punch { .. } | WriteOp::Overlay(_) | WriteOp::Scatter(_) => None,
         }
     }
 }

@@ -57,6 +57,8 @@ pub const HOST_EVENTS: u16 = 6;
 pub const VERDICT: u16 = 6;
 /// From this cluster version on, a small commit can [go first](crate::brick::BrickCall::goes_first) at the disk.
 pub const COMMITS_FIRST: u16 = 6;
+/// From this cluster version on, one request can write [separate blocks](crate::brick::Scatter).
+pub const SCATTERED_WRITES: u16 = 6;
 
 /// A cluster version below [`OLDEST_VERSION`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

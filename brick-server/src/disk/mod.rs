@@ -102,12 +102,16 @@ impl Disk {
 
     /// The cost of the next step of a change with a payload of `len` bytes, unless that step transfers the payload.
     pub fn cost_of(&self, key: ChunkKey, change: WriteOp, len: usize) -> Cost {
-        let bytes = match change {
-            WriteOp::Write { offset } => offset..offset + len as u32,
-            WriteOp::Overlay(Added(Overlay { offset, len, is_hole: false })) => offset..offset + len,
-            _ => return Cost::Small,
+        let has = |offset: u32, len: u32| self.store.is_in_memory(key, offset..offset + len);
+        let is_in_memory = match change {
+            WriteOp::Write { offset } => has(offset, len as u32),
+            WriteOp::Overlay(Added(Overlay { offset, len, is_hole: false })) => has(offset, len),
+            WriteOp::Scatter(Added(scatter)) => {
+                scatter.offsets().all(|offset| has(offset, wire::chunk::BLOCK_BYTES))
+            }
+            _ => false,
         };
-        if self.store.is_in_memory(key, bytes) { Cost::Memory } else { Cost::Small }
+        if is_in_memory { Cost::Memory } else { Cost::Small }
     }
 
     /// The header of a chunk that is about to get such a change.

@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use wire::brick::{BrickReply, Extent, LayerQuery, LayerRead, Merge, Overlay, WriteOp};
+use wire::brick::{BrickReply, Extent, LayerQuery, LayerRead, Merge, Overlay, Scatter, WriteOp};
 use wire::chunk::{BLOCK_BYTES, ChunkKey};
 use wire::id::Ino;
 use wire::layer::{Layer, in_chunk};
@@ -81,6 +81,7 @@ impl Layerer {
                 8..=10 if self.versions.len() <= MAX_SNAPSHOTS => self.take_snapshot(),
                 11 | 12 if depth > 0 => self.delete_snapshot(depth).await,
                 13 | 14 if depth > 0 => self.check_differences(depth).await,
+                15 => self.scatter(dice.below(1 << (MAX_BYTES / BLOCK)), dice.below(3) as u8 * 100).await,
                 _ => self.check(&self.layers(depth), &self.versions[depth].content.clone()).await,
             }
         }
@@ -142,6 +143,23 @@ impl Layerer {
         if durably(self.client(), key(layer), change, payload.into(), 0).await {
             content.resize(content.len().max(range.end), 0);
             content[range].fill(value.unwrap_or(0));
+            self.versions[0].content = content;
+        }
+    }
+
+    /// Writes one value to the blocks whose bits are set, except those that inherit data.
+    async fn scatter(&mut self, blocks: u64, value: u8) {
+        let Version { layer, mut content, .. } = self.versions[0].clone();
+        let is_chosen = |offset: &usize| blocks >> (offset / BLOCK) & 1 == 1 && *offset as u64 >= layer.limit;
+        let mut scatter = Scatter::default();
+        for offset in (0..MAX_BYTES).step_by(BLOCK).filter(is_chosen) {
+            scatter = scatter.with(offset as u32, BLOCK_BYTES).expect("a later block");
+            content.resize(content.len().max(offset + BLOCK), 0);
+            content[offset..][..BLOCK].fill(value);
+        }
+        let payload = Bytes::from(vec![value; scatter.offsets().count() * BLOCK]);
+        let change = WriteOp::Scatter(Added(scatter));
+        if !payload.is_empty() && durably(self.client(), key(layer), change, payload, 0).await {
             self.versions[0].content = content;
         }
     }

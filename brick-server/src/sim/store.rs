@@ -254,7 +254,14 @@ impl ChunkStore for SimStore {
                 let masked = source.mask.iter().copied().filter(|_| merge.takes_mask).collect();
                 return Ok(Prepared::new(Edit { key, base, end: source.header.len, blocks, masked }));
             }
-            WriteOp::Overlay(_) if state.full => return Err(StoreError::NoSpace),
+            WriteOp::Overlay(_) | WriteOp::Scatter(_) if state.full => return Err(StoreError::NoSpace),
+            WriteOp::Scatter(Added(scatter)) => {
+                let numbers = scatter.offsets().map(|offset| offset / BLOCK_BYTES);
+                let blocks =
+                    numbers.zip(data.as_chunks().0.iter().map(|bytes| Some(Arc::new(*bytes)))).collect();
+                let end = scatter.span().end;
+                return Ok(Prepared::new(Edit { key, base, end, blocks, masked: Vec::new() }));
+            }
             WriteOp::Overlay(Added(overlay)) => {
                 let (blocks, end) = overlaid(old, overlay, data).ok_or(StoreError::Range)?;
                 return Ok(Prepared::new(Edit {

@@ -37,6 +37,7 @@ pub fn check_range(key: ChunkKey, change: &WriteOp, payload: &Bytes) -> Result<(
         }
         WriteOp::Overlay(Added(overlay)) => overlay.split(payload).is_some(),
         WriteOp::Merge(Added(merge)) => payload.is_empty() && merge.from != key,
+        WriteOp::Scatter(Added(scatter)) => scatter.split(payload).is_some(),
     };
     if fits { Ok(()) } else { Err(Status::Malformed) }
 }
@@ -107,7 +108,7 @@ pub async fn publish(
     Ok(after)
 }
 
-/// The bytes that a change changes.
+/// A range that covers all bytes that a change changes.
 pub fn range_of(change: &WriteOp, payload: &Bytes) -> Range<u32> {
     match *change {
         WriteOp::Write { offset } => offset..offset + payload.len() as u32,
@@ -117,5 +118,6 @@ pub fn range_of(change: &WriteOp, payload: &Bytes) -> Range<u32> {
             blocks.start * BLOCK_BYTES..blocks.end * BLOCK_BYTES
         }
         WriteOp::Merge(_) => 0..MAX_CHUNK_BYTES,
+        WriteOp::Scatter(Added(scatter)) => scatter.span(),
     }
 }

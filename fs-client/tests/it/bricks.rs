@@ -132,6 +132,7 @@ fn range_of(change: &WriteOp, payload: &[u8]) -> (u32, u32) {
         WriteOp::Punch { offset, len } | WriteOp::Clone { offset, len, .. } => (offset, len),
         WriteOp::Overlay(Added(overlay)) => (overlay.offset, overlay.len),
         WriteOp::Merge(_) => (0, CHUNK_BYTES),
+        WriteOp::Scatter(Added(scatter)) => (scatter.span().start, scatter.span().len() as u32),
     }
 }
 
@@ -148,6 +149,9 @@ impl FakeBrick {
         match *change {
             WriteOp::Write { .. } => return chunk.write(offset, payload),
             WriteOp::Overlay(Added(overlay)) => return chunk.overlay(overlay, payload),
+            WriteOp::Scatter(Added(scatter)) => {
+                return scatter.split(payload).unwrap().for_each(|(offset, data)| chunk.write(offset, data));
+            }
             WriteOp::Merge(Added(merge)) => {
                 return chunk.merge(&source.unwrap_or_default(), merge.takes_mask);
             }
@@ -474,14 +478,18 @@ impl TypedHandler<BrickProtocol> for BrickService {
             let world = &self.0;
             let rule = world.fault.lock().unwrap().clone();
             let fault = rule.and_then(|rule| rule(call.brick, &call.request));
-            let run = match &call.request {
+            let runs = match &call.request {
+                BrickRequest::Write { key, change: WriteOp::Scatter(Added(scatter)), writer, .. } => {
+                    scatter.offsets().map(|from| (*key, from, from + BLOCK_BYTES, *writer)).collect()
+                }
                 BrickRequest::Write { key, change, writer, .. } => {
                     let (from, len) = range_of(change, &payload);
-                    Some((*key, from, from + len, *writer))
+                    vec![(*key, from, from + len, *writer)]
                 }
-                _ => None,
+                _ => Vec::new(),
             };
-            if let Some((key, from, to, writer)) = run {
+            let run_bytes = (payload.len() / runs.len().max(1)) as u64;
+            for &run @ (key, from, to, writer) in &runs {
                 let mut changing = world.changing.lock().unwrap();
                 for met in changing.iter().filter(|(k, f, t, _)| *k == key && *f < to && from < *t) {
                     eprintln!("{run:?} meets {met:?}");
@@ -490,8 +498,7 @@ impl TypedHandler<BrickProtocol> for BrickService {
                 }
                 changing.push((key, from, to, writer));
                 drop(changing);
-                let now = world.changing_bytes.fetch_add(payload.len() as u64, Ordering::SeqCst)
-                    + payload.len() as u64;
+                let now = world.changing_bytes.fetch_add(run_bytes, Ordering::SeqCst) + run_bytes;
                 world.most_changing_bytes.fetch_max(now, Ordering::SeqCst);
             }
             if let Some(Fault::Slow(time)) = fault {
@@ -501,11 +508,11 @@ impl TypedHandler<BrickProtocol> for BrickService {
                 Some(Fault::Refuse(status)) => Err(status),
                 _ => world.serve(&call, &payload),
             };
-            if let Some(run) = run {
+            for run in runs {
                 let mut changing = world.changing.lock().unwrap();
                 let at = changing.iter().position(|r| *r == run).unwrap();
                 changing.swap_remove(at);
-                world.changing_bytes.fetch_sub(payload.len() as u64, Ordering::SeqCst);
+                world.changing_bytes.fetch_sub(run_bytes, Ordering::SeqCst);
             }
             if let Some(Fault::Mute) = fault {
                 tokio::time::sleep(Duration::from_secs(3600)).await;

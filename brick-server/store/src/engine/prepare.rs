@@ -1,7 +1,7 @@
 //! The first step of a write: it fills fresh blocks, which are not visible yet.
 
 use bytes::Bytes;
-use wire::brick::{Merge, WriteOp};
+use wire::brick::{Merge, Scatter, WriteOp};
 use wire::chunk::{ChunkKey, MAX_CHUNK_BYTES};
 use wire::id::ChunkVersion;
 use wire::version::Added;
@@ -73,6 +73,9 @@ impl<D: Disk, I: Index> Engine<D, I> {
                 let (blocks, selection) = (0..MAX_CHUNK_BYTES / BLOCK_U32, Selection::Covered { takes_mask });
                 PreparedChange::Clone(PreparedClone { from, key, base, blocks, selection })
             }
+            WriteOp::Scatter(Added(scatter)) => {
+                PreparedChange::Edit(self.prepare_scatter(key, base, scatter, data)?)
+            }
             WriteOp::Clone { .. } | WriteOp::Merge(_) => return Err(StoreError::Range),
         };
         Ok(Prepared::new(prepared))
@@ -116,6 +119,25 @@ impl<D: Disk, I: Index> Engine<D, I> {
         self.place_blocks(first, bytes, reservation.runs(), small, &mut blocks)?;
         add(&self.counters.payload_bytes, data.len() as u64);
         Ok(Edit { key, base, end, blocks, reservation })
+    }
+
+    fn prepare_scatter(
+        &self,
+        key: ChunkKey,
+        base: ChunkVersion,
+        scatter: Scatter,
+        payload: &[u8],
+    ) -> Result<Edit, StoreError> {
+        let blocks = scatter.split(payload).ok_or(StoreError::Range)?;
+        let mut edits = blocks.map(|(offset, data)| self.prepare_write(key, base, offset, data));
+        let mut all = edits.next().ok_or(StoreError::Range)??;
+        for edit in edits {
+            let Edit { end, blocks, reservation, .. } = edit?;
+            all.end = end;
+            all.blocks.append(blocks);
+            all.reservation.join(reservation);
+        }
+        Ok(all)
     }
 
     /// Whether each of these blocks is allocated and unshared, so that overwriting it frees a block.

@@ -42,6 +42,7 @@ mod locks;
 mod mappings;
 mod merges;
 mod pages;
+mod pieces;
 mod saved;
 mod send;
 mod shares;

@@ -16,16 +16,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout};
-use wire::brick::WriteOp;
+use wire::brick::{Scatter, WriteOp};
 use wire::chunk::BLOCK_BYTES;
 use wire::fair::Requester;
 use wire::id::{Ino, SessionId};
 use wire::meta::WriteMode;
 use wire::net::BULK_BYTES;
 use wire::status::FsError;
+use wire::version::{Added, SCATTERED_WRITES};
 
 use super::drain::{DRAINED_UNCOMMITTED_BYTES, DRAINED_WINDOW_BYTES};
 use super::inode::{Inode, State};
+use super::pieces::{self, Pieces};
 use super::{Files, Room};
 use crate::client::lease::Need;
 use crate::client::rpc::{Change, Changed, Retry, Service, Stack};
@@ -39,8 +41,8 @@ const CHECK_EVERY: Duration = Duration::from_millis(200);
 /// The pause before a write goes to a full brick again.
 const FULL_PAUSE: Duration = Duration::from_secs(1);
 
-/// A piece to send, with the session of its lease and the layers of its file.
-type Due = ((SessionId, Stack), Piece);
+/// A request to send, with the session of its lease and the layers of its file.
+type Due = ((SessionId, Stack), Pieces);
 
 /// What keeps the writes up to a barrier from being sent.
 enum Obstacle {
@@ -64,7 +66,7 @@ impl Files {
         result
     }
 
-    /// The same for a caller that holds no mutex. It sends a single piece itself, which saves waking other threads.
+    /// The same for a caller that holds no mutex. It sends a single request itself, which saves waking other threads.
     fn update_and_send<T>(self: &Arc<Self>, inode: &Arc<Inode>, change: impl FnOnce(&mut State) -> T) -> T {
         let (result, due) = self.apply(inode, change);
         match <[Due; 1]>::try_from(due) {
@@ -75,8 +77,8 @@ impl Files {
     }
 
     fn spawn_flights(self: &Arc<Self>, inode: &Arc<Inode>, due: Vec<Due>) {
-        for piece in due {
-            self.rpc.runtime.spawn(self.clone().flight(inode.clone(), piece));
+        for request in due {
+            self.rpc.runtime.spawn(self.clone().flight(inode.clone(), request));
         }
     }
 
@@ -179,31 +181,44 @@ impl Files {
             return Vec::new();
         }
         let pieces = state.writeback.take_pieces();
-        pieces.into_iter().map(|piece| ((grant.session, state.stack(inode)), piece)).collect()
+        if pieces.is_empty() {
+            return Vec::new();
+        }
+        let stack = state.stack(inode);
+        let can_scatter = self.rpc.map().version() >= SCATTERED_WRITES;
+        let may_share = |offset| can_scatter && !stack.inherits_from(offset);
+        let requests = pieces::group(pieces, stack.layout.chunk_bytes, may_share);
+        requests.into_iter().map(|pieces| ((grant.session, stack.clone()), pieces)).collect()
     }
 
-    async fn flight(self: Arc<Self>, inode: Arc<Inode>, (under, piece): Due) {
+    async fn flight(self: Arc<Self>, inode: Arc<Inode>, (under, pieces): Due) {
         let writer = inode.state().upkeep.writer;
         self.rpc
             .operations
-            .run("write-behind", inode.ino, writer.scope(self.fly(&inode, under, piece)))
+            .run("write-behind", inode.ino, writer.scope(self.fly(&inode, under, pieces)))
             .await;
     }
 
-    async fn fly(self: &Arc<Self>, inode: &Arc<Inode>, (session, stack): (SessionId, Stack), piece: Piece) {
-        let Piece { offset, content, is_replay } = piece;
-        let (rpc, bytes) = (&self.rpc, content.len());
-        add(&rpc.metrics.resends, is_replay.into());
-        let result = self
-            .write_piece(inode, (session, &stack), (offset, content), || {
-                inode.state().writeback.is_wanted(offset)
-            })
-            .await;
+    async fn fly(self: &Arc<Self>, inode: &Arc<Inode>, (session, stack): (SessionId, Stack), pieces: Pieces) {
+        let rpc = &self.rpc;
+        add(&rpc.metrics.resends, pieces.all().iter().filter(|piece| piece.is_replay).count() as u64);
+        let is_wanted = || {
+            let state = inode.state();
+            pieces.all().iter().all(|piece| state.writeback.is_wanted(piece.offset))
+        };
+        let result = match &pieces {
+            Pieces::One(Piece { offset, content, .. }) => {
+                self.write_piece(inode, (session, &stack), (*offset, content.clone()), is_wanted).await
+            }
+            Pieces::Scattered(index, scatter, all) => {
+                Box::pin(self.write_scattered((session, is_wanted), &stack, (*index, *scatter), all)).await
+            }
+        };
         let (is_shared, is_backlogged) = {
             let state = inode.state();
             (state.writeback.lease.is(WriteMode::Shared), state.upkeep.is_backlogged)
         };
-        let outcome = match &result {
+        let mut outcome = match &result {
             Ok(Changed { holders, allocated_delta_bytes }) => Outcome::Acknowledged {
                 holders: holders.clone(),
                 allocated_delta_bytes: *allocated_delta_bytes,
@@ -221,15 +236,41 @@ impl Files {
         };
         self.update(inode, |state| {
             state.version += 1;
-            state.upkeep.acknowledged_bytes += if result.is_ok() { bytes } else { 0 };
             let is_delayed = matches!(outcome, Outcome::Retry) && !matches!(result, Err(Error::SessionOver));
             state.upkeep.delay = result.as_ref().err().filter(|_| is_delayed).cloned();
-            if let (true, Err(error)) = (state.writeback.landed(offset, outcome), result) {
-                tracing::error!(inode = %inode.ino, offset, bytes, %error, "written data is lost; its writers will get an error");
-                rpc.metrics.lost(bytes);
-                state.fail(error);
+            for Piece { offset, content, .. } in pieces.all() {
+                let bytes = content.len();
+                state.upkeep.acknowledged_bytes += if result.is_ok() { bytes } else { 0 };
+                if let (true, Err(error)) = (state.writeback.landed(*offset, outcome.clone()), &result) {
+                    tracing::error!(inode = %inode.ino, offset, bytes, %error, "written data is lost; its writers will get an error");
+                    rpc.metrics.lost(bytes);
+                    state.fail(error.clone());
+                }
+                // The first piece has counted the space of all.
+                if let Outcome::Acknowledged { allocated_delta_bytes, .. } = &mut outcome {
+                    *allocated_delta_bytes = 0;
+                }
             }
         });
+    }
+
+    /// Sends several pieces of the chunk with this index as one write.
+    async fn write_scattered(
+        &self,
+        condition: (SessionId, impl Fn() -> bool),
+        stack: &Stack,
+        (index, scatter): (u64, Scatter),
+        pieces: &[Piece],
+    ) -> Result<Changed, Error> {
+        let data = pieces.iter().filter_map(|piece| match &piece.content {
+            Content::Data(bytes) => Some(&bytes[..]),
+            Content::Zeros(_) => None,
+        });
+        let payload = Bytes::from(Vec::from_iter(data).concat());
+        add(&self.rpc.metrics.flights, 1);
+        add(&self.rpc.metrics.flight_bytes, payload.len() as u64);
+        self.send_change(condition, stack, Change::new(index, WriteOp::Scatter(Added(scatter)), payload))
+            .await
     }
 
     /// Sends one write or hole that lies within a chunk.

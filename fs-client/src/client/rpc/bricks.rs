@@ -28,7 +28,7 @@ use wire::map::{Chain, ClusterMap, ReplicaState};
 use wire::net::typed::CallError;
 use wire::net::{BULK_BYTES, Delivery, NetError};
 use wire::status::{Advice, Status};
-use wire::version::Since;
+use wire::version::{Added, Since};
 
 use super::abandoned::Attempts;
 use super::loads::Counted;
@@ -424,6 +424,9 @@ impl Rpc {
         let route = chain.map_or(Route::Layout(stack.layout), Route::Chain);
         let follows = Since(match op {
             WriteOp::Write { offset } | WriteOp::Clone { offset, .. } => stack.known_before(index, offset),
+            WriteOp::Scatter(Added(scatter)) => {
+                stack.known_before(index, scatter.offsets().last().unwrap_or(0))
+            }
             WriteOp::Punch { .. } | WriteOp::Overlay(_) | WriteOp::Merge(_) => 0,
         });
         let mut attempts = Attempts::new(self, stack.file);

@@ -20,10 +20,11 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use bytes::Bytes;
-use wire::brick::{Extent, WriteOp, WriterId};
+use wire::brick::{Extent, Scatter, WriteOp, WriterId};
 use wire::chunk::{BLOCK_BYTES, ChunkKey};
 use wire::fuzz::Random;
 use wire::id::{CallSeq, ChainId, ChunkVersion, Ino, SessionId};
+use wire::version::Added;
 
 use crate::disk::BLOCK;
 use crate::disk::faulty::{FaultyDisk, sealed_blocks};
@@ -109,7 +110,21 @@ fn step(store: &TestStore, model: &mut Model, random: &mut Random, size: u64) ->
     let version = old.as_ref().map_or(0, |(v, _)| *v);
     let mut bytes = old.map_or_else(Vec::new, |(_, b)| b);
     match random.below(11) {
-        0..=5 => {
+        5 => {
+            let mut scatter = Scatter::default();
+            for _ in 0..=random.below(8) {
+                let gap = random.below(1 + size / BLOCK as u64 / 8) as u32;
+                scatter = scatter.with(scatter.span().end + gap * BLOCK_BYTES, BLOCK_BYTES).unwrap();
+            }
+            let data = sealed_blocks(random, scatter.offsets().count() * BLOCK);
+            apply(store, key, WriteOp::Scatter(Added(scatter)), &data)?;
+            bytes.resize(bytes.len().max(scatter.span().end as usize), 0);
+            for (offset, block) in scatter.split(&data).unwrap() {
+                bytes[offset as usize..][..BLOCK].copy_from_slice(block);
+            }
+            model.insert(key, (version + 1, bytes));
+        }
+        0..=4 => {
             let mut offset = random.below(size);
             let mut len = 1 + random.below(size / 2);
             if random.one_in(2) {
