@@ -6,7 +6,7 @@
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use brickyard_tests::hardware::Hardware;
@@ -21,6 +21,8 @@ const BUSY_USER: u32 = 4001;
 const MEASURED_USER: u32 = 4002;
 const LISTED_FILES: u32 = 100;
 const WARM_UP: Duration = Duration::from_secs(3);
+/// For how long the load is measured alone.
+const ALONE: Duration = Duration::from_secs(8);
 const RUN_LIMIT: Duration = Duration::from_secs(300);
 
 /// What each process of the busy user repeats. The mounts share the directory, so none of them keeps a delegation.
@@ -53,6 +55,15 @@ fn median_ms(mount: &Path, other_mount: &Path, script: &str, rounds: u64) -> Res
     })
 }
 
+/// Runs some work. Also returns the rate at which a brick has received data meanwhile, in MB/s. Each brick has all data.
+fn with_rate<T>(cluster: &HostCluster, work: impl FnOnce() -> Result<T>) -> Result<(T, f64)> {
+    let before = cluster.bricks[0].received_bytes()?;
+    let start = Instant::now();
+    let result = work()?;
+    let bytes = cluster.bricks[0].received_bytes()? - before;
+    Ok((result, bytes as f64 / 1e6 / start.elapsed().as_secs_f64()))
+}
+
 pub fn run(options: &Options) -> Result<()> {
     let Options { processes, rounds } = *options;
     let hardware = Hardware { hard_disks: true, ..Hardware::default() };
@@ -65,7 +76,7 @@ pub fn run(options: &Options) -> Result<()> {
     }
     shell(MEASURED_USER, &mounts[0].join("measured"), &format!("touch $(seq {LISTED_FILES})")).ok()?;
 
-    println!("load    mount           ls -l  16 KiB and fsync");
+    println!("load    mount           ls -l  16 KiB and fsync  the load meanwhile  the load alone");
     for (load, step) in LOADS {
         let mut busy = Vec::new();
         for (number, mount) in mounts[..2].iter().enumerate() {
@@ -75,15 +86,17 @@ pub fn run(options: &Options) -> Result<()> {
             busy.push(shell(BUSY_USER, &mount.join("load"), &script).start()?);
         }
         std::thread::sleep(WARM_UP);
+        let ((), alone) = with_rate(&cluster, || {
+            std::thread::sleep(ALONE);
+            Ok(())
+        })?;
         for (place, mount) in [("the same", &mounts[0]), ("another", &mounts[2])] {
             let list = median_ms(mount, &mounts[1], "ls -l", rounds)?;
-            let write = median_ms(
-                mount,
-                &mounts[1],
-                "dd if=/dev/zero of=2 bs=16k count=1 conv=notrunc,fsync",
-                rounds,
-            )?;
-            println!("{load:7} {place:9} {list:8.1} ms {write:14.1} ms");
+            let script = "dd if=/dev/zero of=2 bs=16k count=1 conv=notrunc,fsync";
+            let (write, meanwhile) = with_rate(&cluster, || median_ms(mount, &mounts[1], script, rounds))?;
+            println!(
+                "{load:7} {place:9} {list:8.1} ms {write:14.1} ms {meanwhile:14.1} MB/s {alone:10.1} MB/s"
+            );
         }
         drop(busy);
     }

@@ -32,5 +32,7 @@ pub use client::{
 pub use config::{ClientConfig, MountConfig, SessionClass, Sharing};
 pub use error::{Error, MountProblem};
 pub use metrics::{Counter, Snapshot};
-pub use mount::{Mount, SYNC_XATTR, handover, mount_that_has, volume, watch_from, watch_position};
+pub use mount::{
+    Mount, SYNC_XATTR, handover, mount_that_has, unpin_thread, volume, watch_from, watch_position,
+};
 pub use stuck::Stuck;

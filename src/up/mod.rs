@@ -68,6 +68,7 @@ pub fn run(mut options: UpOptions, log: &LogOptions) -> Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_name("brickyard")
+        .on_thread_start(fs_client::unpin_thread)
         .build()
         .context("cannot start threads")?;
     let code = runtime.block_on(serve(options, log, data_dir, dashboard));

@@ -34,6 +34,7 @@ pub mod held;
 pub mod history;
 pub mod hosts;
 pub mod inbox;
+pub mod io_uring;
 pub mod janitor;
 pub mod kernel;
 pub mod logs;

@@ -28,6 +28,7 @@ pub fn run<T>(role: impl Future<Output = Result<T>>) -> Result<T> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_name("brickyard")
+        .on_thread_start(fs_client::unpin_thread)
         .build()
         .context("cannot start threads")?;
     let outcome = runtime.block_on(role);

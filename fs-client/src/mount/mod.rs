@@ -49,7 +49,7 @@ use wire::status::FsError;
 use self::check::MountPoint;
 pub use self::check::mount_that_has;
 pub use self::fs::SYNC_XATTR;
-pub use self::kernel::{watch_from, watch_position};
+pub use self::kernel::{unpin_thread, watch_from, watch_position};
 use self::root::Root;
 use crate::client::Client;
 use crate::config::MountConfig;
@@ -118,7 +118,7 @@ impl Mount {
         let (point, server) = blocking(mountpoint, move || begin(handler, &path, &config, done)).await??;
         point.set_readahead(readahead);
         check::warn_of_request_timeout();
-        tracing::info!(mountpoint = %point.path.display(), device = point.device(), "mounted");
+        tracing::info!(mountpoint = %point.path.display(), device = point.device(), io_uring = server.has_queues(), "mounted");
         Ok(Mount::of_parts((adapter, server), point, ended, stop_timeout))
     }
 

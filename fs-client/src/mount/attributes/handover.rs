@@ -21,7 +21,7 @@ use crate::mount::check;
 use crate::mount::convert::answer_xattr;
 use crate::mount::kernel::{Interrupts, Reply, SavedReply};
 
-const PROCESS: &str = "system.brickyard.process";
+pub(in crate::mount) const PROCESS: &str = "system.brickyard.process";
 const HANDOVER: &str = "system.brickyard.handover";
 /// The size of the buffer that a reader has to offer.
 const REPORT_BYTES: u32 = 8192;

@@ -384,6 +384,10 @@ impl Handler for Adapter {
     fn is_open_ended(&self, request: &Request<'_>) -> bool {
         saved::is_open_ended(request)
     }
+
+    fn call_from(&self, cpu: usize) -> std::io::Result<()> {
+        self.kernel.ask_from(cpu, handover::PROCESS)
+    }
 }
 
 impl Adapter {

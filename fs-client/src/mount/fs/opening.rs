@@ -12,11 +12,12 @@ use wire::status::FsError;
 
 use super::Adapter;
 use crate::client::{Borrower, Client, Created, File, PageCache};
+use crate::config::Sharing;
 use crate::error::Error;
 use crate::mount::caching::CachePolicy;
 use crate::mount::convert::{self, errno, name};
 use crate::mount::handles::Handles;
-use crate::mount::kernel::{OPEN_DIRECT, OPEN_KEEP_CACHE, OpenFlags, Reply};
+use crate::mount::kernel::{OPEN_DIRECT, OPEN_KEEP_CACHE, OPEN_NO_FLUSH, OpenFlags, Reply};
 use crate::mount::lent::{Lent, ReplyKind};
 use crate::mount::load::Load;
 use crate::mount::locks::{lmdb, sqlite, writers};
@@ -61,6 +62,10 @@ impl Opener {
             flags |= OPEN_KEEP_CACHE;
         } else if can_map_direct && (self.client.make_stream(&file) || is_written_elsewhere()) {
             flags = OPEN_DIRECT;
+        }
+        // The kernel keeps the locks of an exclusive mount, so such a close has nothing to release.
+        if !file.options().write && self.client.sharing() == Sharing::Sole {
+            flags |= OPEN_NO_FLUSH;
         }
         let ino = file.ino();
         let handle = self.files.insert(file);

@@ -24,8 +24,10 @@ use crate::mount::fs::SavedAdapter;
 use crate::mount::kernel::{SavedConnection, SavedReply};
 use crate::saved::Slot;
 
-/// The format of the state that this program writes and reads.
+/// The format of the state of a mount that uses only `/dev/fuse`.
 pub(super) const FORMAT: u32 = 1;
+/// The format with the queues of FUSE over io_uring.
+pub(super) const FORMAT_WITH_QUEUES: u32 = 2;
 /// The time in which a successor has to start and reach the leader.
 pub(super) const START_LIMIT: Duration = Duration::from_secs(20);
 /// The longest time for which the old process pauses programs.

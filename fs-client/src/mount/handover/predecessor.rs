@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 use wire::id::Ino;
 
 use super::channel::{Channel, Deadline};
-use super::messages::{Answer, FORMAT, Go, Offer, Origin, PAUSE_LIMIT, START_LIMIT, State};
+use super::messages::{
+    Answer, FORMAT, FORMAT_WITH_QUEUES, Go, Offer, Origin, PAUSE_LIMIT, START_LIMIT, State,
+};
 use crate::config::Sharing;
 use crate::mount::kernel::{Operation, SavedReply};
 use crate::mount::{Mount, changes};
@@ -88,6 +90,10 @@ impl Mount {
         Ok(())
     }
 
+    fn format(&self) -> u32 {
+        if self.server.has_queues() { FORMAT_WITH_QUEUES } else { FORMAT }
+    }
+
     fn introduce(&self, channel: &Channel, origin: &Origin) -> Result<(), HandoverError> {
         let deadline =
             Deadline(Instant::now() + START_LIMIT, "the new program to start and reach the cluster");
@@ -101,7 +107,7 @@ impl Mount {
         };
         channel.send(&offer, Some(deadline))?;
         match receive(channel, deadline)? {
-            Answer::Connected { formats } if formats.contains(&FORMAT) => Ok(()),
+            Answer::Connected { formats } if formats.contains(&self.format()) => Ok(()),
             Answer::Connected { .. } => {
                 Err(HandoverError::Incompatible("the new program cannot read this one's state"))
             }
@@ -127,7 +133,7 @@ impl Mount {
             slots.insert(name.clone(), attachments.add_descriptor(descriptor)?);
         }
         let state = State {
-            format: FORMAT,
+            format: self.format(),
             point: (self.path().into(), self.point.device().to_owned()),
             connection: self.server.save(&mut attachments)?,
             adapter: self.adapter.save(&client, &mut attachments)?,

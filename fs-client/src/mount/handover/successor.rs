@@ -11,7 +11,9 @@ use tokio::sync::watch;
 use wire::net::Net;
 
 use super::channel::{Channel, Deadline};
-use super::messages::{Answer, FORMAT, Go, Offer, Origin, PAUSE_LIMIT, START_LIMIT, State};
+use super::messages::{
+    Answer, FORMAT, FORMAT_WITH_QUEUES, Go, Offer, Origin, PAUSE_LIMIT, START_LIMIT, State,
+};
 use crate::client::{Client, Contact};
 use crate::config::{ClientConfig, MountConfig};
 use crate::mount::Mount;
@@ -20,6 +22,8 @@ use crate::mount::fs::Adapter;
 use crate::mount::kernel::{SavedReply, Server};
 use crate::saved::{HandoverError, boot_time};
 
+/// The formats of the state that this program reads.
+const FORMATS: [u32; 2] = [FORMAT, FORMAT_WITH_QUEUES];
 /// The longest wait for the end of the old process, and then for the first renewal.
 const CONFIRM_LIMIT: Duration = Duration::from_secs(5);
 
@@ -97,12 +101,12 @@ impl Predecessor {
         let until = Instant::now() + START_LIMIT / 2;
         let contact =
             runtime.block_on(Contact::new(client, net, self.offer.servers.clone(), until.into()))?;
-        self.channel.send(&Answer::Connected { formats: vec![FORMAT] }, None)?;
+        self.channel.send(&Answer::Connected { formats: FORMATS.to_vec() }, None)?;
 
         let (state, attachments) = self.channel.receive(None)?;
         let State { format, point: (path, device), connection, adapter, descriptors, request, paused_at } =
             state;
-        if format != FORMAT {
+        if !FORMATS.contains(&format) {
             return Err(HandoverError::invalid(format!("the state has format {format}")));
         }
         let until = (Instant::now() + PAUSE_LIMIT).into();

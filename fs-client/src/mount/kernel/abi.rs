@@ -16,6 +16,15 @@ pub(super) const OUT_HEAD: usize = 16;
 /// Longest request beside the data of a write, in bytes.
 pub(super) const MOST_ARGUMENTS: usize = 64 << 10;
 
+/// The header of a reply with so many further bytes. It is at most as long as a read, far below 4 GiB.
+pub(super) fn reply_head(unique: u64, error: i32, body_bytes: usize) -> [u8; OUT_HEAD] {
+    let mut head = [0; OUT_HEAD];
+    head[..4].copy_from_slice(&((OUT_HEAD + body_bytes) as u32).to_ne_bytes());
+    head[4..8].copy_from_slice(&error.to_ne_bytes());
+    head[8..].copy_from_slice(&unique.to_ne_bytes());
+    head
+}
+
 macro_rules! numbers {
     ($($(#[$doc:meta])* $name:ident = $value:expr),+ $(,)?) => {
         $($(#[$doc])* pub(super) const $name: u32 = $value;)+
@@ -26,7 +35,7 @@ macro_rules! numbers {
 numbers! {
     LOOKUP = 1, FORGET = 2, GETATTR = 3, SETATTR = 4, READLINK = 5, SYMLINK = 6, MKNOD = 8, MKDIR = 9,
     UNLINK = 10, RMDIR = 11, RENAME = 12, LINK = 13, OPEN = 14, READ = 15, WRITE = 16, STATFS = 17,
-    RELEASE = 18, FSYNC = 20, SETXATTR = 21, GETXATTR = 22, LISTXATTR = 23, REMOVEXATTR = 24, FLUSH = 25,
+    RELEASE = 18, FSYNC = 20, SETXATTR = 21, GETXATTR = 22, LISTXATTR = 23, REMOVEXATTR = 24, FLUSH = 25, INIT = 26,
     OPENDIR = 27, READDIR = 28, RELEASEDIR = 29, FSYNCDIR = 30, GETLK = 31,
     SETLK = 32, SETLKW = 33, CREATE = 35, INTERRUPT = 36,
     DESTROY = 38, IOCTL = 39, POLL = 40, BATCH_FORGET = 42, FALLOCATE = 43, READDIRPLUS = 44, RENAME2 = 45, LSEEK = 46,

@@ -1,32 +1,22 @@
-//! Mounts the filesystem and negotiates the FUSE features, both through `fuser`.
-//!
-//! The resulting descriptor goes to this crate's own request loop ([`mod@super::serve`]).
-//!
-//! | caller | mount | negotiation |
-//! |---|---|---|
-//! | root | `mount(2)`, called here because `fuser` cannot pass `nodiratime` and `nosymfollow` | `fuser` |
-//! | other users | `fuser`, through `fusermount3` | `fuser` |
+//! Mounts the filesystem: with `mount(2)` as root, and through `fusermount3` as any other user.
 
 use std::ffi::CString;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::path::Path;
-use std::sync::mpsc;
 
-use fuser::{InitFlags, KernelConfig, MountOption, Session, SessionACL};
 use rustix::mount::{
-    FsMountFlags, FsOpenFlags, MountAttrFlags, MountFlags, fsconfig_create, fsconfig_set_flag,
+    FsMountFlags, FsOpenFlags, MountAttrFlags, MountFlags, UnmountFlags, fsconfig_create, fsconfig_set_flag,
     fsconfig_set_string, fsmount, fsopen,
 };
 
 use super::device::{self, Device};
+use super::init::{Agreed, InitOptions};
+use super::queue::{Queue, Ring};
+use crate::mount::unprivileged;
 
 /// The subtype in the mount table: `fuse.brickyard`.
 const SUBTYPE: &str = "brickyard";
-/// The oldest minor version of FUSE 7 that is supported: Linux 5.4.
-const OLDEST_MINOR: u32 = 31;
-/// From this minor version on (Linux 5.10), an invalidation also voids replies that the kernel has not processed yet.
-const RELIABLE_INVALIDATION_MINOR: u32 = 32;
 
 /// The mount flags that `fusermount3` accepts, with its name for each. It always sets `nodev` and `nosuid`.
 const USER_FLAGS: [(MountFlags, &str); 9] = [
@@ -54,94 +44,13 @@ pub(in crate::mount) struct Options<'a> {
     pub(in crate::mount) contexts: &'a [String],
 }
 
-/// The features and limits to request from the kernel.
-#[derive(Debug, Clone, Copy)]
-pub(in crate::mount) struct InitOptions {
-    /// Largest payload of one request, in bytes.
-    pub(in crate::mount) max_write: u32,
-    /// Most background requests in flight.
-    pub(in crate::mount) max_background: u16,
-    /// The kernel forwards lock requests instead of handling them locally.
-    pub(in crate::mount) asks_for_locks: bool,
-    /// Threads that read requests.
-    pub(in crate::mount) threads: usize,
-}
-
-impl InitOptions {
-    pub(super) fn flags(self) -> InitFlags {
-        // Without ATOMIC_O_TRUNC the kernel truncates in a request of its own. Without HANDLE_KILLPRIV_V2 it asks for a
-        // file's capabilities before each write, and the mount can hold the write back there.
-        let mut flags = InitFlags::FUSE_ASYNC_READ
-            // The kernel would clear set-ID bits by sending a whole mode, which can undo another machine's `chmod`.
-            | InitFlags::FUSE_HANDLE_KILLPRIV
-            // The kernel then asks for the attributes before each read.
-            | InitFlags::FUSE_AUTO_INVAL_DATA
-            | InitFlags::FUSE_EXPORT_SUPPORT
-            | InitFlags::FUSE_BIG_WRITES
-            // The umask does not apply in a directory with a default ACL.
-            | InitFlags::FUSE_DONT_MASK
-            | InitFlags::FUSE_ASYNC_DIO
-            | InitFlags::FUSE_PARALLEL_DIROPS
-            | InitFlags::FUSE_POSIX_ACL
-            | InitFlags::FUSE_MAX_PAGES
-            | InitFlags::FUSE_DO_READDIRPLUS
-            | InitFlags::FUSE_READDIRPLUS_AUTO
-            // A link's target never changes, and no inode number is used twice.
-            | InitFlags::FUSE_CACHE_SYMLINKS
-            | InitFlags::FUSE_SETXATTR_EXT
-            | InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP;
-        flags.set(InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS, self.asks_for_locks);
-        flags
-    }
-
-    fn negotiate(self, kernel: &mut KernelConfig) -> io::Result<Agreed> {
-        let fuser::Version(major, minor) = kernel.kernel_abi();
-        if (major, minor) < (7, OLDEST_MINOR) {
-            return Err(io::Error::other(format!(
-                "the kernel speaks version {major}.{minor} of FUSE, and 7.{OLDEST_MINOR} is needed: use Linux 5.4 or a later one"
-            )));
-        }
-        let flags = self.flags() & kernel.capabilities();
-        let refused = |what: String| io::Error::other(format!("FUSE negotiation failed: {what}"));
-        kernel.add_capabilities(flags).map_err(|flags| refused(format!("{flags:?} not available")))?;
-        kernel.set_max_write(self.max_write).map_err(|most| refused(format!("max_write must be {most}")))?;
-        kernel
-            .set_max_background(self.max_background.max(1))
-            .map_err(|_| refused("max_background".into()))?;
-        tracing::debug!(minor, ?flags, "negotiated with the kernel");
-        Ok(Agreed { flags, reliable_invalidation: minor >= RELIABLE_INVALIDATION_MINOR })
-    }
-}
-
-/// The result of the negotiation.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Agreed {
-    pub(super) flags: InitFlags,
-    /// See [`RELIABLE_INVALIDATION_MINOR`].
-    pub(super) reliable_invalidation: bool,
-}
-
-/// A `fuser` filesystem that handles `INIT` and nothing else.
-#[derive(Debug)]
-pub(super) struct Handshake {
-    wanted: InitOptions,
-    outcome: mpsc::Sender<Agreed>,
-}
-
-impl fuser::Filesystem for Handshake {
-    fn init(&mut self, _: &fuser::Request, kernel: &mut KernelConfig) -> io::Result<()> {
-        self.outcome.send(self.wanted.negotiate(kernel)?).map_err(io::Error::other)
-    }
-}
-
 /// A mount whose request loop has not started yet.
-#[derive(Debug)]
 pub(in crate::mount) struct Connection {
     pub(super) device: Device,
     pub(super) wanted: InitOptions,
     pub(super) agreed: Agreed,
-    /// Must outlive the request loop: dropping it removes a live mount that `fusermount3` made.
-    pub(super) session: Session<Handshake>,
+    /// One for each CPU, or none.
+    pub(super) queues: Vec<(Queue, Ring)>,
 }
 
 /// Mounts at `path` and answers the kernel's `INIT`.
@@ -153,15 +62,21 @@ pub(in crate::mount) fn attach(
     options: Options<'_>,
     wanted: InitOptions,
 ) -> io::Result<Connection> {
-    let (outcome, agreed) = mpsc::channel();
-    let handshake = Handshake { wanted, outcome };
-    let session = if rustix::process::geteuid().is_root() {
-        mount_as_root(path, options, handshake)?
-    } else {
-        mount_as_user(path, options, handshake)?
-    };
-    let agreed = agreed.try_recv().map_err(io::Error::other)?;
-    Ok(Connection { device: Device::of(session.as_fd().try_clone_to_owned()?), wanted, agreed, session })
+    let is_root = rustix::process::geteuid().is_root();
+    let device =
+        if is_root { mount(path, options)? } else { unprivileged::mount(path, &user_options(options))? };
+    let device = Device::of(device);
+    let (agreed, queues) = wanted.negotiate(&device).inspect_err(|_| {
+        let removed = if is_root {
+            rustix::mount::unmount(path, UnmountFlags::DETACH).map_err(io::Error::from)
+        } else {
+            unprivileged::unmount(path, true)
+        };
+        if let Err(error) = removed {
+            tracing::warn!(%error, "could not remove a mount whose negotiation failed");
+        }
+    })?;
+    Ok(Connection { device, wanted, agreed, queues })
 }
 
 /// The last argument of `mount(2)`.
@@ -202,30 +117,24 @@ pub(in crate::mount) fn dead_mount() -> io::Result<OwnedFd> {
     Ok(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?)
 }
 
-fn mount_as_root(path: &Path, options: Options<'_>, handshake: Handshake) -> io::Result<Session<Handshake>> {
-    let device = mount(path, options)?;
-    Session::from_fd(handshake, device, SessionACL::All, fuser::Config::default()).inspect_err(|_| {
-        if let Err(error) = rustix::mount::unmount(path, rustix::mount::UnmountFlags::DETACH) {
-            tracing::warn!(%error, "could not remove a mount whose negotiation failed");
-        }
-    })
-}
-
-fn mount_as_user(path: &Path, options: Options<'_>, handshake: Handshake) -> io::Result<Session<Handshake>> {
+/// The options of `fusermount3`.
+fn user_options(options: Options<'_>) -> String {
+    let source = options.source.replace('\\', "\\\\").replace(',', "\\,");
     let flags = USER_FLAGS.iter().filter(|(flag, _)| options.flags.contains(*flag));
-    let mut config = fuser::Config::default();
-    config.mount_options = flags.map(|(_, name)| MountOption::CUSTOM((*name).to_owned())).collect();
-    config.mount_options.extend([
-        MountOption::FSName(options.source.to_owned()),
-        MountOption::Subtype(SUBTYPE.to_owned()),
-        MountOption::DefaultPermissions,
-    ]);
-    Session::new(handshake, path, &config)
+    let own = format!("fsname={source},subtype={SUBTYPE},default_permissions");
+    flags.fold(own, |all, (_, name)| format!("{all},{name}"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn source_stays_one_option() {
+        let options =
+            Options { source: r"a,b\:/", flags: MountFlags::RDONLY, allow_other: false, contexts: &[] };
+        assert_eq!(user_options(options), r"fsname=a\,b\\:/,subtype=brickyard,default_permissions,ro");
+    }
 
     #[test]
     fn contexts_reach_the_kernel() {

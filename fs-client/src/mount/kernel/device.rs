@@ -1,4 +1,4 @@
-//! `/dev/fuse`: reading requests and writing replies. The one file of this crate with `unsafe`.
+//! `/dev/fuse`: reading requests and writing replies.
 #![allow(unsafe_code)]
 
 use std::io::{self, IoSlice};
@@ -15,6 +15,7 @@ use wire::id::JournalIndex;
 
 use super::abi;
 use super::gate::Gate;
+use super::queue::Queue;
 
 const PATH: &str = "/dev/fuse";
 /// `FUSE_DEV_IOC_CLONE`.
@@ -131,11 +132,12 @@ pub(super) enum Received {
     End,
 }
 
-/// One descriptor of a FUSE connection. A reply must go to the descriptor that its request came from.
+/// One descriptor or one queue of a FUSE connection. A reply must go to where its request came from.
 #[derive(Debug)]
 pub(in crate::mount) struct Device {
-    fd: OwnedFd,
-    /// Its index among the descriptors of the connection.
+    fd: Arc<OwnedFd>,
+    pub(super) queue: Option<Queue>,
+    /// Its index among the devices of the connection. The queues come last.
     pub(super) number: usize,
     pub(super) gate: Arc<Gate>,
 }
@@ -154,7 +156,12 @@ impl Device {
 
     /// Wraps a descriptor of the connection that has this gate.
     pub(super) fn behind(gate: Arc<Gate>, number: usize, fd: OwnedFd) -> Device {
-        Device { fd, number, gate }
+        Device { fd: Arc::new(fd), queue: None, number, gate }
+    }
+
+    /// The device of a queue, which shares this descriptor.
+    pub(super) fn with_queue(&self, number: usize, queue: Queue) -> Device {
+        Device { fd: self.fd.clone(), queue: Some(queue), number, gate: self.gate.clone() }
     }
 
     /// Clones the descriptor for another thread.
@@ -208,7 +215,7 @@ impl Device {
         }
     }
 
-    /// Sends a reply, and returns whether the kernel was still waiting for it.
+    /// Writes a notification or a reply, and returns whether the kernel has taken it.
     pub(super) fn write(&self, parts: &[IoSlice<'_>]) -> bool {
         match rustix::io::writev(&self.fd, parts) {
             Ok(_) => true,

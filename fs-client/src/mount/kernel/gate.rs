@@ -149,11 +149,15 @@ impl Gate {
         self.changed.notify_all();
     }
 
+    pub(super) fn is_parking(&self) -> bool {
+        self.is_parking.load(Ordering::Acquire)
+    }
+
     /// A reader calls this before each read.
     pub(super) fn park_if_asked(&self) {
-        if self.is_parking.load(Ordering::Acquire) {
+        if self.is_parking() {
             self.remove_reader();
-            self.wait_while(self.state.lock(), |_| self.is_parking.load(Ordering::Acquire)).readers += 1;
+            self.wait_while(self.state.lock(), |_| self.is_parking()).readers += 1;
         }
     }
 

@@ -11,9 +11,12 @@
 //!    (`a_recalled_wait_is_queued_unless_it_was_signalled`).
 //! 4. The mount cannot poll a process outside its PID namespace. Any signal ends such a wait after a while, if the request
 //!    changes nothing (`a_signal_ends_the_long_wait_of_an_unseen_reader`).
+//! 5. Over io_uring, the kernel reports no signal that comes before the request has an entry. The mount then checks each
+//!    waiting process once (`tests`: `early_signal_ends_a_wait`).
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -32,6 +35,8 @@ const UNSEEN_WAITS_FOR: Duration = Duration::from_secs(5);
 const SHARDS: usize = 32;
 /// The limit on each part's remembered interrupts for unknown requests. Most are for requests that were already answered.
 const MOST_EARLY: usize = 32;
+/// The fields of a status with the pending signals of the thread and of its process.
+const PENDING: [&str; 2] = ["SigPnd:", "ShdPnd:"];
 /// SIGKILL, as a set of signals.
 const KILL: u64 = 1 << 8;
 /// Signals that end no process by themselves: SIGCHLD, SIGCONT, SIGSTOP, SIGTSTP, SIGTTIN, SIGTTOU, SIGURG and SIGWINCH.
@@ -42,6 +47,8 @@ const HARMLESS: u64 = 1 << 16 | 1 << 17 | 1 << 18 | 1 << 19 | 1 << 20 | 1 << 21 
 pub(in crate::mount) struct Interrupts {
     shards: [Mutex<State>; SHARDS],
     some: Notify,
+    /// Rule 5 applies.
+    may_be_lost: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -56,6 +63,8 @@ struct Waiting {
     pid: u32,
     asked: Arc<PendingRequest>,
     signalled: Option<Instant>,
+    /// The polls that are left until the check of rule 5. The first one can come at any moment.
+    polls_until_check: u8,
     /// Set if any signal cancels the operation, which then sends the reply itself.
     cancel: Option<Arc<Notify>>,
     /// The request's bytes, if a handover may interrupt and repeat it.
@@ -84,6 +93,11 @@ impl Interrupts {
         self.shards.iter().map(Mutex::lock)
     }
 
+    /// Turns rule 5 on.
+    pub(super) fn expect_losses(&self) {
+        self.may_be_lost.store(true, Ordering::Relaxed);
+    }
+
     /// Registers a waiting request. `cancel` is notified at any signal, for an operation that programs expect to be
     /// interruptible.
     pub(super) fn waits(
@@ -96,16 +110,20 @@ impl Interrupts {
         let mut state = self.shard(unique);
         let early = state.early.iter().position(|other| *other == unique);
         let signalled = early.and_then(|at| state.early.remove(at)).is_some();
+        let may_be_lost = self.may_be_lost.load(Ordering::Relaxed);
         let waiting = state.waiting.entry(unique).or_insert(Waiting {
             pid,
             asked,
             signalled: None,
+            polls_until_check: if may_be_lost { 2 } else { 0 },
             cancel,
             repeatable: None,
             is_recalled: false,
         });
         if signalled {
             waiting.signal();
+        }
+        if signalled || may_be_lost {
             self.some.notify_one();
         }
     }
@@ -182,10 +200,41 @@ impl Interrupts {
     pub(in crate::mount) async fn watch(self: Arc<Self>) {
         loop {
             self.some.notified().await;
-            while self.answer_the_dying() {
-                tokio::time::sleep(PAUSE).await;
+            loop {
+                let has_unchecked = self.find_unreported_signals();
+                let has_signalled = self.answer_the_dying();
+                // Over io_uring each new wait notifies, so the pause comes even if none is left.
+                if has_unchecked || has_signalled || self.may_be_lost.load(Ordering::Relaxed) {
+                    tokio::time::sleep(PAUSE).await;
+                }
+                if !has_unchecked && !has_signalled {
+                    break;
+                }
             }
         }
+    }
+
+    /// Rule 5. Returns whether any request has yet to be checked.
+    fn find_unreported_signals(&self) -> bool {
+        let mut due = Vec::new();
+        let mut has_unchecked = false;
+        for mut shard in self.shards() {
+            for (unique, waiting) in
+                shard.waiting.iter_mut().filter(|(_, waiting)| waiting.polls_until_check > 0)
+            {
+                waiting.polls_until_check -= 1;
+                match waiting.polls_until_check {
+                    0 => due.push((*unique, waiting.pid)),
+                    _ => has_unchecked = true,
+                }
+            }
+        }
+        for (unique, pid) in due {
+            if process::read(pid, "status").is_some_and(|status| says_interrupted(&status)) {
+                self.signalled(unique);
+            }
+        }
+        has_unchecked
     }
 
     /// Polls once. Returns whether any signalled process still waits.
@@ -220,16 +269,25 @@ pub(super) fn is_dying(pid: u32) -> bool {
 /// Decides [`is_dying`] from the thread's status in `/proc`. The kernel adds SIGKILL to a fatal signal, and removes it
 /// before it closes the files. Only the original signal is pending then.
 fn says_dying(status: &str) -> bool {
-    let field = |name: &str| {
+    // A debugger may suppress all other signals. Its pid is decimal, but only the comparison with 0 matters.
+    let is_traced = union_of(status, &["TracerPid:"]) != 0;
+    let ends =
+        if is_traced { KILL } else { !HARMLESS & !union_of(status, &["SigBlk:", "SigIgn:", "SigCgt:"]) };
+    union_of(status, &PENDING) & ends != 0
+}
+
+/// Whether a signal has reached a thread that waits for a reply. Its further wait is uninterruptible.
+fn says_interrupted(status: &str) -> bool {
+    status.contains("\nState:\tD") && union_of(status, &PENDING) & !union_of(status, &["SigBlk:"]) != 0
+}
+
+/// The bits of some hexadecimal fields of a status.
+fn union_of(status: &str, names: &[&str]) -> u64 {
+    let field = |name: &&str| {
         let line = status.lines().find_map(|line| line.strip_prefix(name))?;
         u64::from_str_radix(line.trim(), 16).ok()
     };
-    let signals = |names: &[&str]| names.iter().filter_map(|name| field(name)).fold(0, |all, set| all | set);
-    let pending = signals(&["SigPnd:", "ShdPnd:"]);
-    // A debugger may suppress all other signals. Its pid is decimal, but only the comparison with 0 matters.
-    let is_traced = field("TracerPid:").is_some_and(|tracer| tracer != 0);
-    let ends = if is_traced { KILL } else { !HARMLESS & !signals(&["SigBlk:", "SigIgn:", "SigCgt:"]) };
-    pending & ends != 0
+    names.iter().filter_map(field).fold(0, |all, set| all | set)
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! The kernel's side of a mount: the FUSE protocol (`linux/fuse.h`), its device, and the request threads.
 //!
-//! `fuser` mounts and negotiates (`attach`). The request loop is this crate's own, because it needs interrupts,
-//! the lock flags and the requests of recent kernels.
+//! The request loop is this crate's own, because it needs interrupts, the lock flags, io_uring and the requests of recent
+//! kernels. Requests arrive through `/dev/fuse` (`serve`), or through a [`queue`] for each CPU.
 //!
 //! 1. Every request gets a reply. An unknown request gets an error, and one that a task drops gets `EIO`
 //!    (`what_is_forgotten_is_answered`).
@@ -9,14 +9,18 @@
 
 mod abi;
 mod attach;
+mod cpus;
 mod delay;
 mod device;
+mod entry;
 mod gate;
+mod init;
 mod inodes;
 mod interrupts;
 mod notifier;
 mod pages;
 mod pause;
+mod queue;
 mod reply;
 mod request;
 mod serve;
@@ -26,10 +30,12 @@ pub(super) use abi::{
     OPEN_DIRECT, OPEN_KEEP_CACHE, OPEN_NO_FLUSH, OPEN_PARALLEL_WRITES, OPEN_STREAM, OpenFlags, VOLUME_CALL,
     VOLUME_CALL_BYTES, WATCH_FROM, WATCH_POSITION,
 };
-pub(super) use attach::{InitOptions, Options, attach, dead_mount};
+pub(super) use attach::{Options, attach, dead_mount};
+pub use cpus::unpin_thread;
 pub(super) use delay::Delay;
 pub(super) use device::{is_pid_in_use, open as open_device, volume_call};
 pub use device::{watch_from, watch_position};
+pub(super) use init::InitOptions;
 pub(super) use interrupts::Interrupts;
 pub(super) use notifier::{Notifier, StaleEntry};
 pub(super) use pages::{KernelPages, PRIVATE_NAME, PRIVATE_NODE};

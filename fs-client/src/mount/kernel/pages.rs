@@ -23,9 +23,9 @@ use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags};
 use rustix::process::{PidfdFlags, PidfdGetfdFlags};
 use wire::id::Ino;
 
-use super::device;
 use super::gate::Invalidation;
 use super::notifier::Notifier;
+use super::{cpus, device};
 use crate::client::{Blocking, Kernel, Probe};
 use crate::mount::root::{BOUND_NAME, Root};
 use crate::mount::{process, table};
@@ -99,6 +99,16 @@ impl KernelPages {
             rustix::fs::open(format!("/proc/thread-self/fd/{}", file.as_raw_fd()), flags, Mode::empty())
                 .map(drop)
         })
+    }
+
+    /// Makes a new thread on this CPU ask for the size of an attribute of the root. Nobody learns the outcome.
+    pub(in crate::mount) fn ask_from(&self, cpu: usize, attribute: &'static str) -> io::Result<()> {
+        let ask = move |root: OwnedFd| {
+            cpus::pin(cpu)?;
+            let path = format!("/proc/thread-self/fd/{}", root.as_raw_fd());
+            Ok(rustix::fs::getxattr(path, attribute, &mut [0_u8; 0])?)
+        };
+        self.with_opened(|root| rustix::io::dup(root), move |root| drop(root.and_then(ask))).map(drop)
     }
 
     /// Whether a request comes from the mount itself. Such a request must not wait for an update.

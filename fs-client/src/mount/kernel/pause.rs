@@ -10,11 +10,12 @@ use fuser::InitFlags;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 
-use super::attach::{Agreed, InitOptions};
 use super::device::{self, Device};
 use super::gate::{Gate, Held};
+use super::init::{Agreed, InitOptions};
 use super::interrupts::Interrupts;
 use super::notifier::Notifier;
+use super::queue::{self, Queue};
 use super::reply::{Reply, SavedReply};
 use super::request::Request;
 use super::serve::{Dispatcher, Handler, Server};
@@ -36,11 +37,19 @@ pub(in crate::mount) struct SavedConnection {
     requests: Vec<(usize, Span)>,
     /// The interrupts that have overtaken their requests.
     interrupts: Vec<u64>,
+    /// For each CPU, the result of [`Queue::save`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    queues: Vec<Vec<(u64, usize)>>,
 }
 
 impl Server {
     pub(in crate::mount) fn notifier(&self) -> Notifier {
         self.dispatcher.notifier()
+    }
+
+    /// Whether the mount uses FUSE over io_uring.
+    pub(in crate::mount) fn has_queues(&self) -> bool {
+        self.dispatcher.queues().next().is_some()
     }
 
     /// Queues all new requests, and those that could wait for ever.
@@ -76,6 +85,9 @@ impl Server {
     pub(in crate::mount) fn park(&self, deadline: Instant) -> Result<(), HandoverError> {
         let gate = self.dispatcher.gate();
         gate.set_parking(true);
+        for queue in self.dispatcher.queues() {
+            (0..queue.prepare_to_park()).try_for_each(|_| self.dispatcher.handler.call_from(queue.cpu))?;
+        }
         while Instant::now() < deadline {
             device::interrupt_reads(&self.threads)?;
             if gate.are_parked_within(SIGNAL_PERIOD) {
@@ -122,6 +134,7 @@ impl Server {
         Ok(SavedConnection {
             devices: devices
                 .iter()
+                .filter(|device| device.queue.is_none())
                 .map(|device| attachments.add_descriptor(device))
                 .collect::<Result<_, _>>()?,
             flags: flags.bits(),
@@ -129,6 +142,7 @@ impl Server {
             max_write: *max_write,
             requests: queued.iter().map(|held| (held.device, attachments.add(&held.bytes))).collect(),
             interrupts: interrupts.early(),
+            queues: self.dispatcher.queues().map(Queue::save).collect(),
         })
     }
 
@@ -151,16 +165,16 @@ impl Server {
             devices.push(Arc::new(Device::behind(gate.clone(), number, attachments.descriptor(*slot)?)));
         }
         entry(&devices, 0)?;
-        for (device, span) in &saved.requests {
-            gate.queue(Held {
-                device: entry(&devices, *device)?.number,
-                bytes: attachments.get(*span)?.to_vec(),
-            });
-        }
+        let queues = queue::restore(&saved.queues, saved.max_write)?;
         saved.interrupts.iter().for_each(|unique| interrupts.signalled(*unique));
         let agreed = Agreed { flags, reliable_invalidation: saved.reliable_invalidation };
-        Ok(Dispatcher { devices, agreed, max_write: saved.max_write, handler, interrupts }
-            .start_readers(done)?)
+        let dispatcher = Dispatcher { devices, agreed, max_write: saved.max_write, handler, interrupts };
+        let server = dispatcher.start_threads(queues, done)?;
+        for (device, span) in &saved.requests {
+            let device = entry(&server.dispatcher.devices, *device)?.number;
+            gate.queue(Held { device, bytes: attachments.get(*span)?.to_vec() });
+        }
+        Ok(server)
     }
 
     /// Prepares the first [`Server::resume`]. Returns the reply to a request that the predecessor has left open.

@@ -1,5 +1,6 @@
 //! Replies to the kernel.
 
+use std::any::Any;
 use std::io::IoSlice;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,13 +11,16 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use wire::meta::{Attr, FileKind, LockHeld, LockMode, StatFs};
 
-use super::abi::{self, OUT_HEAD, OpenFlags, Output};
+use super::abi::{self, OpenFlags, Output};
 use super::device::Device;
 use super::gate::Held;
 use super::interrupts::Interrupts;
 use super::notifier::Notifier;
 use super::request::Request;
 use crate::mount::tally::{Meter, Tally};
+
+/// A value that is dropped when the kernel has the reply.
+pub(super) type Kept = Option<Box<dyn Any + Send + Sync>>;
 
 /// A request that the kernel waits for. It gets exactly one reply.
 #[derive(Debug)]
@@ -30,15 +34,17 @@ pub(super) struct PendingRequest {
 
 impl PendingRequest {
     /// Sends the reply, unless one was sent already. Returns whether it was delivered.
-    fn send(&self, error: i32, parts: &[&[u8]]) -> bool {
+    fn send(&self, error: i32, parts: &[&[u8]], kept: Kept) -> bool {
         if self.answered.swap(true, Ordering::AcqRel) {
             return false;
         }
-        let len = OUT_HEAD + parts.iter().map(|part| part.len()).sum::<usize>();
-        let mut head = Output(Vec::with_capacity(OUT_HEAD));
-        // An answer is at most as long as a read, far below 4 GiB.
-        head.u32(len as u32).u32(error as u32).u64(self.unique);
-        let mut slices = [IoSlice::new(&head.0), IoSlice::new(&[]), IoSlice::new(&[])];
+        let head = abi::reply_head(self.unique, error, parts.iter().map(|part| part.len()).sum());
+        if let Some(queue) = &self.device.queue {
+            // The kernel withdraws no request from an entry.
+            queue.reply(self.unique, head, parts, kept);
+            return true;
+        }
+        let mut slices = [IoSlice::new(&head), IoSlice::new(&[]), IoSlice::new(&[])];
         for (slice, part) in slices.iter_mut().skip(1).zip(parts) {
             *slice = IoSlice::new(part);
         }
@@ -46,7 +52,7 @@ impl PendingRequest {
     }
 
     pub(super) fn error(&self, errno: Errno) -> bool {
-        self.send(-errno.raw_os_error(), &[])
+        self.send(-errno.raw_os_error(), &[], None)
     }
 
     /// Puts the request back into the gate's queue instead of answering it.
@@ -82,6 +88,7 @@ pub(in crate::mount) struct Reply {
     pub(super) repeatable: Option<Vec<u8>>,
     observer: Option<Box<dyn Observer>>,
     meter: Option<Meter>,
+    kept: Kept,
 }
 
 impl Reply {
@@ -100,7 +107,15 @@ impl Reply {
             answered: AtomicBool::new(false),
             changes_nothing,
         };
-        Reply { asked: Arc::new(asked), pid, waits: None, repeatable: None, observer: None, meter: None }
+        Reply {
+            asked: Arc::new(asked),
+            pid,
+            waits: None,
+            repeatable: None,
+            observer: None,
+            meter: None,
+            kept: None,
+        }
     }
 
     pub(in crate::mount) fn measured_by(mut self, meter: Option<Meter>) -> Reply {
@@ -122,6 +137,12 @@ impl Reply {
 
     pub(in crate::mount) fn observed_by(mut self, observer: Box<dyn Observer>) -> Reply {
         self.observer = Some(observer);
+        self
+    }
+
+    /// Drops a value only when the kernel has the reply. That can be later than the call that sends it.
+    pub(in crate::mount) fn keeping(mut self, value: impl Any + Send + Sync) -> Reply {
+        self.kept = Some(Box::new(value));
         self
     }
 
@@ -158,7 +179,7 @@ impl Reply {
         {
             observer.succeeded();
         }
-        self.asked.send(0, parts)
+        self.asked.send(0, parts, self.kept.take())
     }
 
     fn give(self, output: &Output) -> bool {
@@ -198,7 +219,7 @@ impl Reply {
 
     /// Replies with data, and returns whether it was delivered. Later replies are not sent.
     pub(in crate::mount) fn try_data(&self, bytes: &[u8]) -> bool {
-        self.asked.send(0, &[bytes])
+        self.asked.send(0, &[bytes], None)
     }
 
     /// To a poll: there is something to read, or the end.
@@ -396,6 +417,7 @@ impl Listing {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 pub(super) mod tests {
+    use super::abi::OUT_HEAD;
     use std::io::{PipeReader, Read};
 
     use wire::id::{Ino, LockGeneration, LockHandle, LockOwner, SessionId};

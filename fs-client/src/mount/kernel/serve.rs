@@ -10,12 +10,14 @@ use rustix::io::Errno;
 use wire::fair::Requester;
 
 use super::abi::{self, Input};
-use super::attach::{Agreed, Connection};
+use super::attach::Connection;
 use super::delay::Delay;
 use super::device::{Device, Received};
 use super::gate::{Gate, Held};
+use super::init::Agreed;
 use super::interrupts::Interrupts;
 use super::notifier::Notifier;
+use super::queue::{Queue, Ring};
 use super::reply::Reply;
 use super::request::{Malformed, Operation, Request};
 use super::standby::Standby;
@@ -42,12 +44,15 @@ pub(in crate::mount) trait Handler: std::fmt::Debug + Send + Sync + 'static {
     /// Whether a request can wait for ever. A handover interrupts such a request and repeats it, so its handler uses
     /// [`Reply::later_unless_interrupted`], and has had no effect when it replies with `EINTR`.
     fn is_open_ended(&self, request: &Request<'_>) -> bool;
+
+    /// Makes a new thread on this CPU send a request that has no effect and needs no server.
+    fn call_from(&self, cpu: usize) -> io::Result<()>;
 }
 
 /// What the readers of a connection share.
 #[derive(Debug)]
 pub(super) struct Dispatcher {
-    /// One for each reader, and at least one.
+    /// One for each reader, and at least one. Those of the queues follow.
     pub(super) devices: Vec<Arc<Device>>,
     pub(super) agreed: Agreed,
     pub(super) max_write: u32,
@@ -83,7 +88,7 @@ pub(in crate::mount) fn serve(
     interrupts: Arc<Interrupts>,
     done: impl FnOnce() + Send + 'static,
 ) -> io::Result<Server> {
-    let Connection { device, wanted, agreed, session } = connection;
+    let Connection { device, wanted, agreed, queues } = connection;
     let first = Arc::new(device);
     let mut devices = vec![first.clone()];
     for number in 1..wanted.threads {
@@ -95,10 +100,7 @@ pub(in crate::mount) fn serve(
     }
     let dispatcher = Dispatcher { devices, agreed, max_write: wanted.max_write, handler, interrupts };
     dispatcher.begin();
-    dispatcher.start_readers(move || {
-        drop(session);
-        done();
-    })
+    dispatcher.start_threads(queues, done)
 }
 
 impl Dispatcher {
@@ -115,24 +117,47 @@ impl Dispatcher {
         self.handler.begin(self.notifier(), maps_direct, self.agreed.reliable_invalidation);
     }
 
-    pub(super) fn start_readers(self, done: impl FnOnce() + Send + 'static) -> io::Result<Server> {
+    /// Starts a reader for each device, and a thread for each of these queues.
+    pub(super) fn start_threads(
+        mut self,
+        queues: Vec<(Queue, Ring)>,
+        done: impl FnOnce() + Send + 'static,
+    ) -> io::Result<Server> {
+        let mut rings = Vec::from_iter(self.devices.iter().map(|_| None));
+        for (queue, ring) in queues {
+            self.devices.push(Arc::new(self.devices[0].with_queue(self.devices.len(), queue)));
+            rings.push(Some(ring));
+            self.interrupts.expect_losses();
+        }
+        let dispatcher = Arc::new(self);
         // The mutex only makes it `Sync`.
-        let (dispatcher, done) = (Arc::new(self), Arc::new(parking_lot::Mutex::new(OnDrop(Some(done)))));
+        let done = Arc::new(parking_lot::Mutex::new(OnDrop(Some(done))));
         let standby = Arc::new(Standby::new());
-        let start = |(number, device): (usize, &Arc<Device>)| {
+        let start = |(number, ring): (usize, Option<Ring>)| {
             let standby = standby.clone();
-            let (dispatcher, device, done) = (dispatcher.clone(), device.clone(), done.clone());
+            let dispatcher = dispatcher.clone();
+            let device = dispatcher.devices[number].clone();
+            let done = done.clone();
             device.gate.add_reader();
-            std::thread::Builder::new().name("mount".to_owned()).spawn(move || {
+            let name = if ring.is_some() { "mount-queue" } else { "mount" };
+            std::thread::Builder::new().name(name.to_owned()).spawn(move || {
                 let (_done, _counted) = (done, OnDrop(Some(|| device.gate.remove_reader())));
                 let _others = OnDrop(Some(|| standby.end()));
-                if let Err(error) = dispatcher.listen(&device, (&standby, number)) {
+                let served = match device.queue.as_ref().zip(ring) {
+                    Some((queue, ring)) => dispatcher.serve_queue(&device, queue, ring),
+                    None => dispatcher.listen(&device, (&standby, number)),
+                };
+                if let Err(error) = served {
                     tracing::warn!(%error, "serving the mount ended with an error");
                 }
             })
         };
-        let threads = dispatcher.devices.iter().enumerate().map(start).collect::<io::Result<_>>()?;
+        let threads = rings.into_iter().enumerate().map(start).collect::<io::Result<_>>()?;
         Ok(Server { dispatcher, threads })
+    }
+
+    pub(super) fn queues(&self) -> impl Iterator<Item = &Queue> {
+        self.devices.iter().filter_map(|device| device.queue.as_ref())
     }
 
     /// Reads requests until the mount ends.
@@ -152,14 +177,19 @@ impl Dispatcher {
             match standby.wait_in(|| device.read(&mut buffer))? {
                 Received::Request(len) => {
                     standby.took_request();
-                    let is_holding = device.gate.is_holding();
-                    if *is_holding || !self.delay(device, &buffer[..len]) {
-                        self.dispatch(device, &buffer[..len], *is_holding);
-                    }
+                    self.receive(device, &buffer[..len]);
                 }
                 Received::Nothing => {}
                 Received::End => return Ok(()),
             }
+        }
+    }
+
+    /// Starts, delays or holds a new request.
+    pub(super) fn receive(self: &Arc<Self>, device: &Arc<Device>, bytes: &[u8]) {
+        let is_holding = device.gate.is_holding();
+        if *is_holding || !self.delay(device, bytes) {
+            self.dispatch(device, bytes, *is_holding);
         }
     }
 

@@ -34,19 +34,19 @@ fn time_left(until: Option<Instant>) -> Duration {
     until.map_or(Duration::ZERO, |until| until.saturating_duration_since(Instant::now() + LOAN_MARGIN))
 }
 
-/// The loans of one reply. It is dropped after the reply.
-pub(in crate::mount) struct Offer<'a> {
-    lent: &'a Arc<Lent>,
+/// The loans of one reply. It is dropped when the kernel has the reply.
+pub(in crate::mount) struct Offer {
+    lent: Arc<Lent>,
     /// The time of the first loan.
     begun: Option<Instant>,
     inodes: Vec<(Ino, bool)>,
     names: Vec<(Ino, Name, Target)>,
 }
 
-impl Offer<'_> {
+impl Offer {
     /// Records attributes before their reply. Returns the end of their loan.
     fn attributes(&mut self, attr: &Attr, kind: ReplyKind) -> Option<Instant> {
-        let (lent, is_file) = (self.lent, attr.kind == FileKind::File);
+        let (lent, is_file) = (&self.lent, attr.kind == FileKind::File);
         // Rule 1. A writer that comes after the second check finds the loan.
         let is_at_rest = || !is_file || lent.client.is_at_rest(attr.ino);
         let may_lend =
@@ -76,7 +76,7 @@ impl Offer<'_> {
         if [TRASH_NAME, SNAPSHOTS_NAME].contains(&name.as_bytes()) {
             return None;
         }
-        let lent = self.lent;
+        let lent = &self.lent;
         let (now, clock, mut until) = (Instant::now(), lent.client.now(), None);
         let (target, is_quiet) =
             (Target::of(found), |cover: &Cover| clock.since(cover.changed_at) >= QUIET_FOR);
@@ -144,7 +144,12 @@ impl Offer<'_> {
         if self.is_late() {
             listing.expire();
         }
-        reply.listing(&listing);
+        self.join(reply).listing(&listing);
+    }
+
+    /// Leaves the loans to their reply.
+    fn join(self, reply: Reply) -> Reply {
+        if self.begun.is_some() { reply.keeping(self) } else { reply }
     }
 
     fn is_late(&self) -> bool {
@@ -152,11 +157,11 @@ impl Offer<'_> {
     }
 }
 
-impl Drop for Offer<'_> {
+impl Drop for Offer {
     /// Rule 2.
     fn drop(&mut self) {
         if self.is_late() {
-            let (lent, now) = (self.lent, Instant::now());
+            let (lent, now) = (&self.lent, Instant::now());
             for (ino, is_file) in self.inodes.drain(..) {
                 let mut shard = lent.shard(ino);
                 shard
@@ -186,8 +191,8 @@ pub(in crate::mount) struct AttrReply {
 }
 
 impl Lent {
-    pub(in crate::mount) fn offer(self: &Arc<Self>) -> Offer<'_> {
-        Offer { lent: self, begun: None, inodes: Vec::new(), names: Vec::new() }
+    pub(in crate::mount) fn offer(self: &Arc<Self>) -> Offer {
+        Offer { lent: self.clone(), begun: None, inodes: Vec::new(), names: Vec::new() }
     }
 
     /// Replies with a directory entry, and lends nothing.
@@ -229,7 +234,7 @@ impl Lent {
         let Some(attr) = found else {
             self.lookup_failed(entry);
             return if name_until.is_some() {
-                reply.absent(time_left(name_until))
+                offer.join(reply).absent(time_left(name_until))
             } else {
                 reply.error(Errno::NOENT)
             };
@@ -237,7 +242,7 @@ impl Lent {
         self.pages.show(attr);
         let until = offer.attributes(attr, ReplyKind::ByName);
         self.link_unless_directory(entry, attr);
-        reply.entry(node_of(attr.ino, self.root), time_left(name_until), time_left(until), attr);
+        offer.join(reply).entry(node_of(attr.ino, self.root), time_left(name_until), time_left(until), attr);
     }
 
     /// Replies with attributes. The gate of a directory must have let the request pass.
@@ -250,6 +255,7 @@ impl Lent {
             offer.attributes(attr, ReplyKind::ByNumber)
         };
         let valid = time_left(until);
+        let reply = offer.join(reply);
         if how.is_extended { reply.statx(valid, attr) } else { reply.attr(valid, attr) }
     }
 }

@@ -23,7 +23,9 @@ use brickyard_tests::kernel::{self, Mapping, RangeLock};
 use brickyard_tests::run::{Done, NOBODY};
 use brickyard_tests::test_dir::setting;
 use brickyard_tests::watch::Watch;
-use brickyard_tests::{Cluster, HostCluster, Options, Run, Shape, figure, metrics, snapshots, suites, wait};
+use brickyard_tests::{
+    Cluster, HostCluster, Options, Run, Shape, figure, io_uring, metrics, snapshots, suites, wait,
+};
 use rustix::fs::{FlockOperation, RawDir, XattrFlags, flock};
 use rustix::io::Errno;
 use rustix::net::{
@@ -238,8 +240,20 @@ fn fsx_until(stop: &Arc<AtomicBool>, dir: &Path) -> JoinHandle<Result<()>> {
 
 #[test]
 fn programs_notice_no_handover() -> Result<()> {
-    let rounds = setting("BRICKYARD_HANDOVERS", 50)? as usize;
-    let stage = Stage::start(Fleet::SHAPE)?;
+    hand_over_under_load(Stage::start(Fleet::SHAPE)?, setting("BRICKYARD_HANDOVERS", 50)? as usize)
+}
+
+#[test]
+fn programs_notice_no_handover_with_io_uring() -> Result<()> {
+    let mut stage = io_uring::offered(|| Stage::start(Fleet::SHAPE))?;
+    install_stand_in(&mut stage)?;
+    fail_after(&stage, Step::BuildsItsTables, true)?;
+    install(&binary()?, &stage.program)?;
+    io_uring::ensure_used(stage.hand_over()?)?;
+    hand_over_under_load(stage, setting("BRICKYARD_HANDOVERS", 10)? as usize)
+}
+
+fn hand_over_under_load(stage: Stage, rounds: usize) -> Result<()> {
     let (here, there) = (&stage.here, &stage.there);
     for dir in ["watched", "listed", "fsx", "removed"] {
         fs::create_dir(here.join(dir))?;
@@ -406,13 +420,18 @@ fn fail_after(stage: &Stage, step: Step, dies: bool) -> Result<String> {
     Ok(said)
 }
 
-#[test]
-fn a_failed_successor_leaves_the_old_process_serving() -> Result<()> {
-    let mut stage = Stage::start(SMALL)?;
+/// Makes the mount start the stand-in that [`fail_after`] expects.
+fn install_stand_in(stage: &mut Stage) -> Result<()> {
     stage.cluster.allow_log("the handover has failed");
     let script = stage.program.with_extension("sh");
     fs::write(&script, "#!/bin/sh\necho $$ >\"$0.pid\"; exec sleep 600\n")?;
-    install(&script, &stage.program)?;
+    install(&script, &stage.program)
+}
+
+#[test]
+fn a_failed_successor_leaves_the_old_process_serving() -> Result<()> {
+    let mut stage = Stage::start(SMALL)?;
+    install_stand_in(&mut stage)?;
     let (pid, mut locks) = (stage.serving_pid()?, Locks::start(&stage)?);
     let mut fail = |step, dies| {
         let said = fail_after(&stage, step, dies).with_context(|| format!("{step:?}, dies: {dies}"))?;

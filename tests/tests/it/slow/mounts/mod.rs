@@ -5,6 +5,7 @@ pub mod databases;
 pub mod handover;
 pub mod idle;
 pub mod import;
+pub mod io_uring;
 pub mod listings;
 pub mod memory;
 pub mod mounting;

@@ -3,7 +3,8 @@
 //! A mount also sends renewals, polls and batches at fixed intervals, so a loaded machine adds RPCs. Each test therefore takes
 //! the lowest of some rounds.
 
-use std::fs;
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
@@ -27,8 +28,9 @@ struct Mounts {
 }
 
 impl Mounts {
+    /// With one namespace server, small files are inline only if there is one replica.
     fn start() -> Result<Mounts> {
-        let mut cluster = HostCluster::prepare_with_bricks(Shape { bricks: 2, replicas: 2 })?;
+        let mut cluster = HostCluster::prepare_with_bricks(Shape { bricks: 2, replicas: 1 })?;
         cluster.start_mount_with(&format!("{},bindroot", metrics::MOUNT_OPTION))?;
         Ok(Mounts { here: cluster.mountpoint().to_owned(), there: cluster.add_mount()?, cluster })
     }
@@ -123,5 +125,57 @@ fn create_in_a_contested_directory_needs_few_rpcs() -> Result<()> {
         create(&here, number)?;
         verify(&there, number)?;
     }
+    mounts.cluster.finish()
+}
+
+/// The first listing of each round renews the leases and the loans.
+#[test]
+fn repeated_listing_needs_no_request_for_each_file() -> Result<()> {
+    let mounts = Mounts::start()?;
+    let [here, there] = [&mounts.here, &mounts.there].map(|mount| mount.join("dir"));
+    fs::create_dir(&there)?;
+    numbers_of(0).try_for_each(|number| create(&there, number))?;
+    let list = || {
+        let paths = fs::read_dir(&here)?.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
+        let sizes = paths.iter().map(|path| Ok(fs::metadata(path)?.len())).collect::<Result<Vec<_>>>()?;
+        ensure!(sizes == [4096; FILES as usize], "{sizes:?}");
+        Ok(())
+    };
+    list()?;
+    // A name is lent only when it has not changed for a while.
+    std::thread::sleep(std::time::Duration::from_secs(1));
+    list()?;
+    let requests = mounts.count(|round| {
+        // A change in the parent costs the listing nothing.
+        create(&mounts.there, round)?;
+        list()
+    })?;
+    ensure!(requests.fuse <= 10 && requests.namespace <= 6 && requests.bricks == 0, "{requests:?}");
+    mounts.cluster.finish()
+}
+
+#[test]
+fn small_writes_share_their_rpcs() -> Result<()> {
+    const WRITES: u64 = 256;
+    let mounts = Mounts::start()?;
+    let mut expected = seed::bytes(0, 0, 4 << 20);
+    fs::write(mounts.here.join("file"), &expected)?;
+    let file = File::options().write(true).open(mounts.here.join("file"))?;
+    file.sync_all()?;
+    // Every fourth block, out of order.
+    let offsets = || (0..WRITES).map(|number| (number * 101 % WRITES) * 4 * 4096);
+    let data = seed::bytes(1, 0, 4096);
+    let requests = mounts.count(|_| {
+        offsets().try_for_each(|offset| file.write_all_at(&data, offset))?;
+        Ok(file.sync_all()?)
+    })?;
+    // The kernel asks for the file's capabilities before each write.
+    ensure!(
+        requests.fuse <= 2 * WRITES + 4 && requests.namespace <= 4 && requests.bricks <= WRITES / 8,
+        "{requests:?}"
+    );
+    offsets().for_each(|offset| expected[offset as usize..][..4096].copy_from_slice(&data));
+    ensure!(fs::read(mounts.there.join("file"))? == expected, "the file reads wrong");
+    drop(file);
     mounts.cluster.finish()
 }
