@@ -5,10 +5,10 @@ bench() { # [PART] ARGS
   local part=${1:-all}
   [ $# = 0 ] || shift
   case $part in
-    all) for part in leases growth turns snapshots classes names scheduler monitoring vms waits; do (bench "$part"); done ;;
+    all) for part in leases growth turns snapshots classes walks names scheduler monitoring vms waits; do (bench "$part"); done ;;
     --peers) bench_peers "$@" ;;
     names) bench_peers --only names "$@" ;;
-    leases | growth | turns | snapshots | classes) run_bench "$part" "$@" ;;
+    leases | growth | turns | snapshots | classes | walks) run_bench "$part" "$@" ;;
     scheduler) need_mpi; bench_scheduler --compare "$PWD/tests/schedulers" "$@" ;;
     monitoring) bench_scheduler --monitoring "$@" ;;
     vms) bench_vms ;;
@@ -20,7 +20,7 @@ bench() { # [PART] ARGS
 run_bench() { # ARGS for brickyard-bench
   need_root
   build_release --bin brickyard-bench
-  need_packages ip:iproute2 tar:tar fio:fio setpriv:util-linux
+  need_packages ip:iproute2 tar:tar fio:fio rsync:rsync setpriv:util-linux
   need_python numpy benches/requirements.txt
   need_python mypy benches/mypy.txt
   BRICKYARD_PYTHON=$tools/numpy BRICKYARD_MYPY=$tools/mypy/bin/mypy "${binary%/*}/brickyard-bench" "$@"

@@ -16,6 +16,7 @@ mod python;
 mod scheduler;
 mod snapshots;
 mod turns;
+mod walks;
 
 use std::process::ExitCode;
 
@@ -37,6 +38,7 @@ enum Part {
     Turns(turns::Options),
     Snapshots(snapshots::Options),
     Classes(classes::Options),
+    Walks(walks::Options),
     Scheduler(scheduler::Options),
 }
 
@@ -49,6 +51,7 @@ impl Part {
             Part::Turns(options) => turns::run(options),
             Part::Snapshots(options) => snapshots::run(options),
             Part::Classes(options) => classes::run(options),
+            Part::Walks(options) => walks::run(options),
             Part::Scheduler(options) => scheduler::run(options),
         }
     }
