@@ -5,7 +5,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use brickyard_tests::fleet::LIMIT;
 use brickyard_tests::{HostCluster, Shape, io_uring, seed, wait};
 use rustix::fs::{FlockOperation, flock};
@@ -77,7 +77,9 @@ fn waiting_requests_hold_up_no_other() -> Result<()> {
         cluster.mount.signal(Signal::CONT)?;
         let written = fs::write(here.join("data"), &data);
         drop(holder);
-        waiters.into_iter().try_for_each(|waiter| -> Result<()> { waiter.join().expect("no panic") })?;
+        waiters.into_iter().try_for_each(|waiter| -> Result<()> {
+            waiter.join().map_err(|_| anyhow!("a waiter has panicked"))?
+        })?;
         waiting.and(written.map_err(Into::into))
     })?;
     fs::copy(there.join("data"), there.join("copy"))?;
@@ -125,7 +127,7 @@ fn killed_mount_ends() -> Result<()> {
     let path = cluster.mountpoint().join("name");
     let caller = std::thread::spawn(move || fs::metadata(path).map_err(|error| error.raw_os_error()).err());
     wait::until_true("the end of the call", LIMIT, || Ok(caller.is_finished()))?;
-    let error = caller.join().expect("no panic").flatten();
+    let error = caller.join().ok().flatten().flatten();
     ensure!(matches!(error, Some(libc::ENOTCONN | libc::ECONNABORTED)), "{error:?}");
     cluster.start_mount()?;
     cluster.finish()
