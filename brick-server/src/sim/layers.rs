@@ -153,7 +153,10 @@ impl Layerer {
         let is_chosen = |offset: &usize| blocks >> (offset / BLOCK) & 1 == 1 && *offset as u64 >= layer.limit;
         let mut scatter = Scatter::default();
         for offset in (0..MAX_BYTES).step_by(BLOCK).filter(is_chosen) {
-            scatter = scatter.with(offset as u32, BLOCK_BYTES).expect("a later block");
+            let Some(larger) = scatter.with(offset as u32, BLOCK_BYTES) else {
+                panic!("{offset} does not fit")
+            };
+            scatter = larger;
             content.resize(content.len().max(offset + BLOCK), 0);
             content[offset..][..BLOCK].fill(value);
         }
