@@ -129,6 +129,7 @@ fn killed_mount_ends() -> Result<()> {
     wait::until_true("the end of the call", LIMIT, || Ok(caller.is_finished()))?;
     let error = caller.join().ok().flatten().flatten();
     ensure!(matches!(error, Some(libc::ENOTCONN | libc::ECONNABORTED)), "{error:?}");
+    cluster.allow_log("unmounting a mount whose process has died");
     cluster.start_mount()?;
     cluster.finish()
 }
