@@ -9,8 +9,9 @@ use rustix::fs::{CWD, Mode, OFlags};
 use rustix::io::Errno;
 use rustix::mount::{MoveMountFlags, UnmountFlags, move_mount};
 
+use super::SharedPath;
+use super::kernel::{self, unprivileged};
 use super::table::{self, FS_TYPE, Listed, mounted_at};
-use super::{SharedPath, kernel, unprivileged};
 use crate::error::{Error, MountProblem};
 
 /// The mount point of a Brickyard mount.

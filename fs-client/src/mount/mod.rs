@@ -27,7 +27,6 @@ mod process;
 mod root;
 mod table;
 mod tally;
-mod unprivileged;
 pub mod volume;
 mod workload;
 

@@ -13,7 +13,7 @@ use rustix::mount::{
 use super::device::{self, Device};
 use super::init::{Agreed, InitOptions};
 use super::queue::{Queue, Ring};
-use crate::mount::unprivileged;
+use super::unprivileged;
 
 /// The subtype in the mount table: `fuse.brickyard`.
 const SUBTYPE: &str = "brickyard";

@@ -25,6 +25,7 @@ mod reply;
 mod request;
 mod serve;
 mod standby;
+pub(super) mod unprivileged;
 
 pub(super) use abi::{
     OPEN_DIRECT, OPEN_KEEP_CACHE, OPEN_NO_FLUSH, OPEN_PARALLEL_WRITES, OPEN_STREAM, OpenFlags, VOLUME_CALL,
@@ -33,7 +34,7 @@ pub(super) use abi::{
 pub(super) use attach::{Options, attach, dead_mount};
 pub use cpus::unpin_thread;
 pub(super) use delay::Delay;
-pub(super) use device::{is_pid_in_use, open as open_device, volume_call};
+pub(super) use device::{is_pid_in_use, volume_call};
 pub use device::{watch_from, watch_position};
 pub(super) use init::InitOptions;
 pub(super) use interrupts::Interrupts;

@@ -9,7 +9,7 @@ use std::process::Command;
 
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
 
-use super::kernel;
+use super::device;
 use crate::error::MountProblem;
 
 fn fusermount() -> Command {
@@ -17,8 +17,8 @@ fn fusermount() -> Command {
 }
 
 /// Checks that this user can mount.
-pub(super) fn check() -> Result<(), MountProblem> {
-    if let Err(error) = kernel::open_device() {
+pub(in crate::mount) fn check() -> Result<(), MountProblem> {
+    if let Err(error) = device::open() {
         return Err(MountProblem::System(format!(
             "/dev/fuse cannot be opened: {error}; ask root for 'chmod 666 /dev/fuse', or run this with sudo"
         )));
@@ -46,7 +46,7 @@ pub(super) fn mount(path: &Path, options: &str) -> io::Result<OwnedFd> {
 }
 
 /// Unmounts one of this user's mounts. With `detach` it may still be in use.
-pub(super) fn unmount(path: &Path, detach: bool) -> io::Result<()> {
+pub(in crate::mount) fn unmount(path: &Path, detach: bool) -> io::Result<()> {
     run(fusermount().arg(if detach { "-uz" } else { "-u" }).arg("--").arg(path))
 }
 
