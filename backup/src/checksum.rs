@@ -11,7 +11,7 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
-use trees::copy::next_data;
+use trees::copy::{next_data, resize};
 
 const BLOCK_BYTES: u64 = 4096;
 const ZEROS: [u8; BLOCK_BYTES as usize] = [0; BLOCK_BYTES as usize];
@@ -30,7 +30,7 @@ impl Checksum {
     /// the source shrinks meanwhile, the copy ends in zeros.
     pub fn copy(from: &File, to: &File, size: u64) -> io::Result<Checksum> {
         let sum = sum_blocks(from, 0..size, Some(to))?;
-        to.set_len(size)?;
+        resize(to, size)?;
         Ok(Checksum(sum ^ u128::from(size)))
     }
 

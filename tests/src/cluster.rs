@@ -27,8 +27,12 @@ const STOP_LIMIT: Duration = Duration::from_secs(60);
 /// What a start after kill -9 may say: the mount was dead, clients and bricks come again.
 const AFTER_CRASH: [&str; 2] = ["unmounting a mount whose process has died", "unclean"];
 /// What master and agent may say in the moment by which they outlive their mount: that they go on or will try later,
-const WITHOUT_MOUNT: [&str; 4] =
-    ["the master restarts every second", "the agent tries again", "left where it is", "brickyard_files::error"];
+const WITHOUT_MOUNT: [&str; 4] = [
+    "the master restarts every second",
+    "the agent tries again",
+    "left where it is",
+    "brickyard_files::error",
+];
 /// and only for these reasons: `ECONNABORTED`, `ENOTCONN`.
 const MOUNT_DIED: [&str; 2] = ["(os error 103)", "(os error 107)"];
 /// Directories of tests begin with this, followed by the process id of the test.

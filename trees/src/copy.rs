@@ -67,15 +67,18 @@ pub fn fill(from: &File, to: &File, size: u64, progress: Progress<'_>) -> Result
         offset = data.end;
         copy_bytes(from, to, data, progress)?;
     }
-    Ok(to.set_len(size)?)
+    Ok(resize(to, size)?)
+}
+
+/// Gives a file this size, unless it has it. On a mount, every truncation waits for a commit.
+pub fn resize(file: &File, size: u64) -> io::Result<()> {
+    if file.metadata()?.len() == size { Ok(()) } else { file.set_len(size) }
 }
 
 /// Gives `to` the size of `from`, and its bytes and holes within some ranges. `from` must not change.
 pub fn patch(from: &File, to: &File, ranges: &[Range<u64>], progress: Progress<'_>) -> Result<()> {
     let size = from.metadata()?.len();
-    if to.metadata()?.len() != size {
-        to.set_len(size)?;
-    }
+    resize(to, size)?;
     let direct = DirectHandle::of(from)?;
     for range in ranges {
         let (mut offset, end) = (range.start, range.end.min(size));

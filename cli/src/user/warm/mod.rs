@@ -5,7 +5,8 @@
 
 mod walk;
 
-use std::io::{self, BufReader, Read};
+use std::io::{self, BufReader, Read, Seek, SeekFrom};
+use std::ops::Range;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Instant;
@@ -16,6 +17,7 @@ use files::units;
 use futures_util::{StreamExt, stream};
 use procfs::{Current, Meminfo};
 use serde_json::json;
+use trees::copy::next_data;
 
 use super::volume::shown;
 use crate::term::progress::ProgressLine;
@@ -111,11 +113,47 @@ async fn read_all(walk: Walk) -> Result<Totals> {
     Ok(totals)
 }
 
-/// Reads a file up to the size that the walk has seen, so that a growing file ends. Returns the bytes.
+/// Reads a file up to the size that the walk has seen, so that a growing file ends. It skips the holes of a large file.
+/// Returns the bytes.
 fn read(found: &Found) -> io::Result<u64> {
     let size = found.node.meta.len();
+    let is_large = size > READ_BYTES as u64;
     // A mount with `-o streams=N` bypasses the page cache for the first handle of a large file.
-    let _first = (size > READ_BYTES as u64).then(|| found.node.open_for_reading()).transpose()?;
+    let _first = is_large.then(|| found.node.open_for_reading()).transpose()?;
     let file = found.node.open_for_reading()?;
-    io::copy(&mut BufReader::with_capacity(READ_BYTES, file.take(size)), &mut io::sink())
+    let read_range = |range: Range<u64>| {
+        (&file).seek(SeekFrom::Start(range.start))?;
+        let mut data = BufReader::with_capacity(READ_BYTES, (&file).take(range.end - range.start));
+        io::copy(&mut data, &mut io::sink())
+    };
+    if !is_large {
+        return read_range(0..size);
+    }
+    let mut bytes = 0;
+    let mut offset = 0;
+    while let Some(data) = next_data(&file, offset..size)? {
+        offset = data.end;
+        bytes += read_range(data)?;
+    }
+    Ok(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::FileExt;
+
+    use super::*;
+
+    #[test]
+    fn holes_are_not_read() -> Result<()> {
+        let dir = tempfile::tempdir()?;
+        let file = std::fs::File::create(dir.path().join("sparse"))?;
+        file.set_len(1 << 40)?;
+        for offset in [0, 1 << 39] {
+            file.write_all_at(&vec![1; READ_BYTES], offset)?;
+        }
+        let found = Walk::new(&[dir.path().into()]).next().context("no file")??;
+        assert_eq!(read(&found)?, 2 * READ_BYTES as u64);
+        Ok(())
+    }
 }
