@@ -2,7 +2,7 @@
 //! other CPU. `FORGET`, interrupts and notifications stay on `/dev/fuse`.
 //!
 //! 1. Only the queue's thread delivers a reply. The kernel would hand the entry's next request to any other thread that did.
-//! 2. A request that waits keeps its [entry](super::entry), so the queue grows whenever none is free
+//! 2. A request that waits keeps its [entry], so the queue grows whenever none is free
 //!    (`tests`: `waiting_requests_hold_up_no_other`).
 //! 3. The thread parks only when no entry is free. A request would be lost in a free entry of a process that exits
 //!    (`tests`: `programs_notice_no_handover_with_io_uring`).
