@@ -46,7 +46,8 @@ pub(in crate::mount) struct Offer {
 impl Offer {
     /// Records attributes before their reply. Returns the end of their loan.
     fn attributes(&mut self, attr: &Attr, kind: ReplyKind) -> Option<Instant> {
-        let (lent, is_file) = (&self.lent, attr.kind == FileKind::File);
+        let lent = &self.lent;
+        let is_file = attr.kind == FileKind::File;
         // Rule 1. A writer that comes after the second check finds the loan.
         let is_at_rest = || !is_file || lent.client.is_at_rest(attr.ino);
         let may_lend =
@@ -161,7 +162,8 @@ impl Drop for Offer {
     /// Rule 2.
     fn drop(&mut self) {
         if self.is_late() {
-            let (lent, now) = (&self.lent, Instant::now());
+            let lent = &self.lent;
+            let now = Instant::now();
             for (ino, is_file) in self.inodes.drain(..) {
                 let mut shard = lent.shard(ino);
                 shard
