@@ -1,17 +1,19 @@
 //! Checks every directory entry against its directory, its inode and the listing.
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use wire::id::{DirCookie, Ino};
 use wire::meta::{FileKind, Name};
 
 use super::names::Names;
+use super::prefetch::Prefetched;
 use super::sums::Sums;
 use super::{Found, Report, each, find, ino_of, inode, record};
 use crate::command::inconsistency::{Inconsistency, LostDir};
 use crate::error::Error;
-use crate::store::records::{BackLink, Entry, Inode, Listed};
+use crate::store::records::{BackLink, Entry, Inode, Listed, decode};
 use crate::store::{Read, keys};
 use crate::tree::replicated::dirs::FIRST_COOKIE;
 
@@ -28,9 +30,25 @@ struct Scan<'a, 'r> {
     sums: &'r mut Sums,
 }
 
-/// Scans all entries.
+/// Prefetches what the checks of so many entries look up.
+fn prefetch(state: &Prefetched<'_>, from: &[u8], entries: u64) -> Result<(), Error> {
+    let mut wanted = Vec::new();
+    let mut left = entries;
+    state.scan(from, &keys::after(b"D"), &mut |key, value| {
+        if let Ok(Entry { ino, cookie, .. }) = decode(key, value) {
+            wanted.extend([keys::inode(ino), keys::back_link(ino), keys::listed(ino_of(key), cookie)]);
+        }
+        left -= 1;
+        Ok(if left > 0 { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+    })?;
+    state.clear();
+    state.fetch(wanted)
+}
+
+/// Scans all entries, `size` at a time.
 pub(super) fn check<'a>(
-    state: &'a dyn Read,
+    state: &'a Prefetched<'a>,
+    size: usize,
     report: &mut Report,
     sums: &mut Sums,
 ) -> Result<Names<'a>, Error> {
@@ -46,7 +64,11 @@ pub(super) fn check<'a>(
             }
         }
     }
+    let size = size.max(1) as u64;
     each(state, b"D", |key, value| {
+        if scan.report.entries.is_multiple_of(size) {
+            prefetch(state, key, size)?;
+        }
         let parent = ino_of(key);
         if dir.0 != parent {
             dir = (parent, inode(state, parent)?);

@@ -93,6 +93,7 @@ pub(super) fn check(
     let mut next = Some(Vec::new());
     while let Some(from) = next {
         let mut page = Page::read(names, from, size, report)?;
+        page.prefetch_names()?;
         page.listings(report)?;
         page.xattrs(report)?;
         page.inline_data_and_orphans(report)?;
@@ -134,6 +135,25 @@ impl<'a> Page<'a> {
             Ok(ControlFlow::Continue(()))
         })?;
         Ok(Page { names, state: names.state, bounds: Bounds { from, to }, nodes, unreadable })
+    }
+
+    /// Prefetches the listing records and the entries that the back links lead to.
+    fn prefetch_names(&self) -> Result<(), Error> {
+        let state = self.names.state;
+        let mut listed = Vec::new();
+        self.bounds.each(state, b"P", |key, value| {
+            let back_link = decode::<BackLink>(key, value);
+            listed.extend(back_link.map(|BackLink { parent, cookie }| keys::listed(parent, cookie)));
+            Ok(())
+        })?;
+        state.clear();
+        state.fetch(listed.clone())?;
+        let mut entries = Vec::new();
+        for key in listed {
+            let found = find::<Listed>(state, &key)?.readable();
+            entries.extend(found.map(|listed| keys::entry(ino_of(&key), &listed.name)));
+        }
+        state.fetch(entries)
     }
 
     fn exists(&self, ino: Ino) -> bool {

@@ -7,7 +7,7 @@
 //!    (`unreadable_record_is_left_alone`).
 //! 3. Two servers with the same state report the same problems in the same order.
 //! 4. The scan's memory grows with the damage and with the numbers of users and snapshots, but not with the number of files. `entries`
-//!    reads the entries one by one, and `inodes` reads the inodes in pages (`page_size_does_not_change_the_scan`,
+//!    and `inodes` read their records in pages (`page_size_does_not_change_the_scan`,
 //!    `memory_of_a_repair_does_not_grow_with_the_files`).
 
 mod entries;
@@ -15,6 +15,7 @@ mod inodes;
 mod layers;
 mod names;
 mod numbers;
+mod prefetch;
 mod sessions;
 mod snapshots;
 mod sums;
@@ -126,13 +127,14 @@ pub fn verify(state: &dyn Read) -> Result<Report, Error> {
     verify_in_pages(state, CHECK_PAGE)
 }
 
-/// [`verify`] with this many inodes in a page.
+/// [`verify`] with this many entries or inodes in a page.
 ///
 /// # Errors
 /// As [`verify`].
 pub fn verify_in_pages(state: &dyn Read, page: usize) -> Result<Report, Error> {
     let (mut report, mut sums) = (Report::default(), sums::Sums::default());
-    let names = entries::check(state, &mut report, &mut sums)?;
+    let prefetched = prefetch::Prefetched::new(state);
+    let names = entries::check(&prefetched, page, &mut report, &mut sums)?;
     let totals = inodes::check(&names, page, &mut report, &mut sums)?;
     sessions::sessions(state, &mut report)?;
     sessions::locks(state, &mut report)?;

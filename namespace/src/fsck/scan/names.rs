@@ -9,6 +9,7 @@ use wire::id::{DirCookie, Ino};
 use wire::meta::Name;
 
 use super::find;
+use super::prefetch::Prefetched;
 use crate::command::inconsistency::EntryName;
 use crate::error::Error;
 use crate::store::records::{BackLink, Entry, Listed};
@@ -16,7 +17,7 @@ use crate::store::{Read, keys};
 
 /// The names of all inodes.
 pub(super) struct Names<'a> {
-    pub state: &'a dyn Read,
+    pub state: &'a Prefetched<'a>,
     /// The entries to which no back link leads.
     pub without_back_link: BTreeMap<Ino, Vec<EntryName>>,
     /// The highest inode number that an entry has.
