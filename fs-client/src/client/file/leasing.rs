@@ -191,7 +191,9 @@ impl Files {
         let Some(grant) = self.update(inode, State::end_if_clean) else { return };
         let is_delegated = !self.namespace.is_known(inode.ino) || self.namespace.is_own(inode.ino);
         // Only a notice can wait for an abandoned write.
-        if !(is_delegated && !self.rpc.abandoned.has(inode.ino) && self.namespace.release_here(inode.ino)) {
+        if is_delegated && !self.rpc.abandoned.has(inode.ino) && self.namespace.release_here(inode.ino) {
+            self.table.keep_closed(inode);
+        } else {
             self.namespace.notices.released(inode.ino, grant.version);
         }
     }

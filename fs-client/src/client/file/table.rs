@@ -2,6 +2,9 @@
 //!
 //! An inode stays in memory while a handle or an operation refers to it, while it is active, and while it has an error
 //! that no handle has reported. An inode is active while it has a write lease.
+//!
+//! A file that was created under a delegation stays for a moment after its close. The namespace may not have it yet, so
+//! opening it there would wait for a commit (`tests`: `reading_a_new_file_back_needs_no_rpc`).
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Weak};
@@ -14,6 +17,8 @@ use crate::error::Error;
 
 /// The most inodes that are kept for an unreported error.
 const MAX_FAILED: usize = 1024;
+/// The most closed files that are kept for another open.
+const MAX_CLOSED: usize = 64;
 
 /// No other lock is taken under one of these.
 #[derive(Debug, Default)]
@@ -21,6 +26,8 @@ pub(crate) struct Table {
     inodes: Mutex<HashMap<Ino, Weak<Inode>>>,
     active: Mutex<HashMap<Ino, Arc<Inode>>>,
     failed: Mutex<VecDeque<Arc<Inode>>>,
+    /// The delegated files that were closed since the last tick, and in the tick before.
+    closed: Mutex<[VecDeque<Arc<Inode>>; 2]>,
 }
 
 impl Table {
@@ -71,6 +78,18 @@ impl Table {
         } else {
             active.remove(&inode.ino)
         };
+    }
+
+    /// Keeps a closed file until the second call of [`Table::forget_closed`].
+    pub(super) fn keep_closed(&self, inode: &Arc<Inode>) {
+        let [newer, _] = &mut *self.closed.lock();
+        newer.truncate(MAX_CLOSED - 1);
+        newer.push_front(inode.clone());
+    }
+
+    pub(super) fn forget_closed(&self) {
+        let [newer, older] = &mut *self.closed.lock();
+        *older = std::mem::take(newer);
     }
 
     /// Keeps an inode until a handle has reported its error.

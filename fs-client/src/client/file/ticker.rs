@@ -25,6 +25,7 @@ impl Files {
         while self.rpc.sleep_unless_stopping(TICK).await {
             self.rpc.operations.log_hanging(HANGING);
             self.table.forget_reported();
+            self.table.forget_closed();
             self.next_files.lock().expire();
             self.rpc.note_grants(self.table.is_any_active() || self.namespace.has_delegations());
             let now = Instant::now();

@@ -91,6 +91,28 @@ fn create_under_a_delegation_needs_no_rpc() -> Result<()> {
     mounts.cluster.finish()
 }
 
+/// `rsync` opens each new file again to set its attributes, and a linker reads what the compiler has written.
+#[test]
+fn reading_a_new_file_back_needs_no_rpc() -> Result<()> {
+    let mounts = Mounts::start()?;
+    let dir = mounts.here.join("dir");
+    fs::create_dir(&dir)?;
+    let create_and_read = |number| create(&dir, number).and_then(|()| verify(&dir, number));
+    let requests = mounts.count(|round| numbers_of(round).try_for_each(create_and_read))?;
+    ensure!(requests.namespace < FILES, "{requests:?}");
+
+    // Such an open keeps the file, and sees the other host's writes.
+    let number = ROUNDS * FILES;
+    create(&dir, number)?;
+    let file = File::open(dir.join(number.to_string()))?;
+    let there = mounts.there.join("dir").join(number.to_string());
+    fs::write(&there, "changed")?;
+    fs::remove_file(&there)?;
+    std::thread::sleep(std::time::Duration::from_secs(3));
+    ensure!(std::io::read_to_string(file)? == "changed");
+    mounts.cluster.finish()
+}
+
 /// One listing by another host is no contention, so the creator gets its delegation back at once.
 #[test]
 fn one_recall_does_not_end_the_delegations() -> Result<()> {
