@@ -1,6 +1,7 @@
 //! The owner, mode, modification time, extended attributes, ACLs and flags of an inode.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 
 use anyhow::{Context, Result, ensure};
@@ -42,6 +43,15 @@ impl Attributes {
     /// The attributes of an inode of the source, as far as this process may give them to a copy.
     pub fn of_source(node: &Node) -> Result<Attributes> {
         Attributes::read(node, Flags::of_source(node)?)
+    }
+
+    /// The same, with a regular file open for reading. Its flags need an open too, which is an RPC in a snapshot.
+    pub fn open_source(node: &Node) -> Result<(Attributes, Option<File>)> {
+        if !node.meta.is_file() {
+            return Ok((Attributes::of_source(node)?, None));
+        }
+        let file = node.open_for_reading().context("cannot open the file")?;
+        Ok((Attributes::read(node, Flags::of_open_source(&file)?)?, Some(file)))
     }
 
     /// The attributes that [`Attributes::store`] has given to a copy in the backup.

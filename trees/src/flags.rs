@@ -2,6 +2,8 @@
 //!
 //! A copy in the backup must stay linkable and removable, so it has an extended attribute instead of the flags.
 
+use std::fs::File;
+
 use anyhow::{Context, Result};
 use rustix::fs::{self, IFlags, XattrFlags};
 use rustix::io::Errno;
@@ -30,7 +32,15 @@ impl Flags {
         if !can_have_flags(node) {
             return Ok(Flags::default());
         }
-        let flags = match fs::ioctl_getflags(node.open_for_reading().context("cannot open the file")?) {
+        Flags::of_open_source(&node.open_for_reading().context("cannot open the file")?)
+    }
+
+    /// The same for a regular file or a directory that is open.
+    pub(crate) fn of_open_source(file: &File) -> Result<Flags> {
+        if !rustix::process::geteuid().is_root() {
+            return Ok(Flags::default());
+        }
+        let flags = match fs::ioctl_getflags(file) {
             Err(Errno::NOTTY | Errno::NOTSUP | Errno::NOSYS | Errno::INVAL) => IFlags::empty(),
             flags => flags.context("cannot read the file flags")?,
         };

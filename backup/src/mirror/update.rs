@@ -23,6 +23,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
+use rayon::prelude::*;
+use rayon::{ThreadPool, ThreadPoolBuilder};
 use rustix::io::Errno;
 use trees::{Attributes, Flags, Node, check_depth};
 
@@ -35,6 +37,8 @@ use crate::volume::{Diff, Volume};
 
 /// The most files that stay open for their `fsync`. A mount writes their data meanwhile, and commits it together.
 const MAX_UNSYNCED: usize = 128;
+/// The threads that set the attributes of those files.
+const THREADS: usize = 32;
 /// The name in the pool of a file that will replace another one.
 const REPLACEMENT: &str = "new";
 
@@ -99,8 +103,9 @@ pub(super) fn run(
     // Invariant 3: the links in the pool have advanced the change times.
     workspace.sync()?;
     let (unsynced, flagged, failures) = Default::default();
+    let threads = ThreadPoolBuilder::new().num_threads(THREADS).build().context("cannot start threads")?;
     let mut update =
-        Update { goal, workspace, pool, counterparts, unsynced, flagged, failures, work, monitor };
+        Update { goal, workspace, pool, counterparts, unsynced, threads, flagged, failures, work, monitor };
     let origin = if goal.since.is_some() { Origin::Common } else { Origin::Unknown };
     update.directory(top, &goal.root, &workspace.root, origin)?;
     update.sync_files()?;
@@ -119,6 +124,7 @@ struct Update<'a> {
     counterparts: Counterparts,
     /// The files that await their `fsync`, and then their attributes.
     unsynced: Vec<(PathBuf, Node, Attributes)>,
+    threads: ThreadPool,
     /// The inodes that get flags at the end. An immutable file can neither get a link nor lose one.
     flagged: Vec<(PathBuf, u64, Flags)>,
     failures: Failures,
@@ -320,7 +326,7 @@ impl Update<'_> {
 
     /// Creates anything but a directory, unless an interrupted run has finished it.
     fn create(&mut self, original: &Node, inode: u64, slot: Slot<'_>, found: Option<Node>) -> Result<()> {
-        let attributes = Attributes::of_source(original)?;
+        let (attributes, from) = Attributes::open_source(original)?;
         let has_previous = found.is_some();
         let mut finished = found.filter(|found| {
             original.meta.is_file() && found.meta.len() == original.meta.len() && self.is_resumed(found, slot)
@@ -333,18 +339,17 @@ impl Update<'_> {
         if let Some(copy) = finished {
             return self.offer_links(original, inode, &copy);
         }
-        if !original.meta.is_file() {
+        let Some(from) = from else {
             remove(slot.parent, slot.name)?;
             let copy = trees::copy::copy_special(original, slot.parent, slot.name)?;
             self.offer_links(original, inode, &copy)?;
             return self.set_attributes(slot.path, &copy, &attributes);
-        }
+        };
         // Invariant 5: the previous version stays until the new one is written.
         let pool = has_previous.then(|| self.pool.fd.try_clone().and_then(Node::new)).transpose()?;
         let (directory, name) =
             pool.as_ref().map_or((slot.parent, slot.name), |pool| (pool, OsStr::new(REPLACEMENT)));
         remove(directory, name)?;
-        let from = original.open_for_reading()?;
         let size = original.meta.len();
         let (copy, ()) = trees::copy::create_file(directory, name, |to| {
             trees::copy::fill(&from, to, size, &mut |bytes| self.count(bytes))
@@ -380,19 +385,28 @@ impl Update<'_> {
         for (path, file, _) in &files {
             file.fd.sync_all().with_context(|| cannot_copy(path))?;
         }
-        for (path, file, attributes) in &files {
+        self.monitor.checkpoint()?;
+        // Under the guard, each change waits for a commit. Concurrent changes share one.
+        let results: Vec<Result<()>> = self
+            .threads
+            .install(|| files.par_iter().map(|(_, file, attributes)| attributes.replace(file)).collect());
+        for ((path, file, attributes), set) in files.iter().zip(results) {
             self.monitor.checkpoint()?;
-            let set = self.set_attributes(path, file, attributes);
+            self.defer_flags(path, file, attributes);
             self.note(path, Scope::Entry, set)?;
         }
         Ok(())
     }
 
     fn set_attributes(&mut self, path: &Path, copy: &Node, attributes: &Attributes) -> Result<()> {
+        self.defer_flags(path, copy, attributes);
+        attributes.replace(copy)
+    }
+
+    fn defer_flags(&mut self, path: &Path, copy: &Node, attributes: &Attributes) {
         if !attributes.flags.is_empty() {
             self.flagged.push((path.to_owned(), copy.meta.ino(), attributes.flags));
         }
-        attributes.replace(copy)
     }
 
     fn set_flags(&mut self) -> Result<()> {

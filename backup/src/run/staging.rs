@@ -4,6 +4,7 @@
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
+use std::fs::File;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -76,16 +77,20 @@ impl Staging {
                 }
             }
         }
-        let attributes = Attributes::of_source(source)?;
-        let (copy, read_bytes) = match disk {
-            Some(Disk::Snapshot(clone)) => {
+        let (attributes, from) = Attributes::open_source(source)?;
+        let (copy, read_bytes) = match (disk, from) {
+            (Some(Disk::Snapshot(clone)), _) => {
                 let size = clone.metadata()?.len();
                 let (copy, checksum) =
                     create_file(&directory, name.as_ref(), |to| Ok(Checksum::copy(clone, to, size)?))?;
                 Label::write(&copy, &snapshot_stamp(&source.meta), checksum)?;
                 (copy, size)
             }
-            _ => new_copy(source, Delta::find(source, current, known)?, &directory, name.as_ref())?,
+            (_, Some(from)) => {
+                let delta = Delta::find(source, current, known)?;
+                new_copy(source, &from, delta, &directory, name.as_ref())?
+            }
+            (_, None) => (copy_special(source, &directory, name.as_ref())?, source.meta.len()),
         };
         let now = source.fd.metadata()?;
         if let Some(Err(torn)) = disk.map(|disk| disk.ensure_unchanged(&now)) {
@@ -169,23 +174,25 @@ impl Staging {
     }
 }
 
-/// Creates the copy of an entry, from its previous copy if there is a delta. Returns the bytes that came from the source.
-fn new_copy(source: &Node, delta: Option<Delta>, directory: &Node, name: &OsStr) -> Result<(Node, u64)> {
+/// Creates the copy of a regular file, from its previous copy if there is a delta. Returns the bytes that came from the source.
+fn new_copy(
+    source: &Node,
+    from: &File,
+    delta: Option<Delta>,
+    directory: &Node,
+    name: &OsStr,
+) -> Result<(Node, u64)> {
     let size = source.meta.len();
-    if !source.meta.is_file() {
-        return Ok((copy_special(source, directory, name)?, size));
-    }
-    let from = source.open_for_reading().context("cannot open the file")?;
     let mut read_bytes = 0;
     let (copy, checksum) = match delta {
         None => {
             read_bytes = size;
-            create_file(directory, name, |to| Ok(Checksum::copy(&from, to, size)?))?
+            create_file(directory, name, |to| Ok(Checksum::copy(from, to, size)?))?
         }
         Some(Delta { copy: previous, checksum, ranges }) => create_file(directory, name, |to| {
             let old = previous.open_for_reading()?;
             fill(&old, to, previous.meta.len().min(size), &mut |_| Ok(()))?;
-            patch(&from, to, &ranges, &mut |bytes| {
+            patch(from, to, &ranges, &mut |bytes| {
                 read_bytes += bytes;
                 Ok(())
             })?;
