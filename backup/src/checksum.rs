@@ -23,15 +23,19 @@ pub(crate) struct Checksum(pub(crate) u128);
 impl Checksum {
     pub fn of(file: &File) -> io::Result<Checksum> {
         let size = file.metadata()?.len();
-        Ok(Checksum(sum_blocks(file, 0..size, None)? ^ u128::from(size)))
+        Ok(Checksum(sum_blocks(file, 0..size)? ^ u128::from(size)))
     }
 
-    /// Copies the first `size` bytes into an empty file, keeps the holes, and returns the checksum of what it wrote. If
-    /// the source shrinks meanwhile, the copy ends in zeros.
-    pub fn copy(from: &File, to: &File, size: u64) -> io::Result<Checksum> {
-        let sum = sum_blocks(from, 0..size, Some(to))?;
+    /// Copies the first `size` bytes into an empty file, keeps the holes, and returns the checksum of what it wrote and
+    /// the bytes that it read. If the source shrinks meanwhile, the copy ends in zeros.
+    pub fn copy(from: &File, to: &File, size: u64) -> io::Result<(Checksum, u64)> {
+        let mut read_bytes = 0;
+        let sum = visit_blocks(from, 0..size, |data, offset| {
+            read_bytes += data.len() as u64;
+            to.write_all_at(data, offset)
+        })?;
         resize(to, size)?;
-        Ok(Checksum(sum ^ u128::from(size)))
+        Ok((Checksum(sum ^ u128::from(size)), read_bytes))
     }
 
     /// The checksum of `new`, given that of `old`. Apart from its size, `new` differs only within `ranges`. Damage in the
@@ -48,15 +52,24 @@ impl Checksum {
             // Two ranges can share a block, which must count once.
             let start = end.max(range.start - range.start % BLOCK_BYTES);
             end = end.max(range.end.next_multiple_of(BLOCK_BYTES));
-            sum ^= sum_blocks(old, start..end.min(old_size), None)?;
-            sum ^= sum_blocks(new, start..end.min(new_size), None)?;
+            sum ^= sum_blocks(old, start..end.min(old_size))?;
+            sum ^= sum_blocks(new, start..end.min(new_size))?;
         }
         Ok(Checksum(sum))
     }
 }
 
-/// Combines the hashes of the blocks in a range that starts at a block, and writes their data to `copy`.
-fn sum_blocks(mut file: &File, range: Range<u64>, copy: Option<&File>) -> io::Result<u128> {
+/// Combines the hashes of the blocks in a range that starts at a block.
+fn sum_blocks(file: &File, range: Range<u64>) -> io::Result<u128> {
+    visit_blocks(file, range, |_, _| Ok(()))
+}
+
+/// The same, and passes their data to `visit` with its offset.
+fn visit_blocks(
+    mut file: &File,
+    range: Range<u64>,
+    mut visit: impl FnMut(&[u8], u64) -> io::Result<()>,
+) -> io::Result<u128> {
     let mut sum = 0;
     let mut buffer = Vec::new();
     let mut end = range.start;
@@ -69,9 +82,7 @@ fn sum_blocks(mut file: &File, range: Range<u64>, copy: Option<&File>) -> io::Re
             buffer.reserve(length as usize);
             file.seek(SeekFrom::Start(offset))?;
             file.take(length).read_to_end(&mut buffer)?;
-            if let Some(copy) = copy {
-                copy.write_all_at(&buffer, offset)?;
-            }
+            visit(&buffer, offset)?;
             buffer.resize(buffer.len().next_multiple_of(ZEROS.len()), 0);
             for (number, block) in (offset / BLOCK_BYTES..).zip(buffer.chunks(ZEROS.len())) {
                 sum ^= hash_block(number, block);
@@ -124,7 +135,7 @@ mod tests {
         assert_eq!(sum(&[(20_000, b"x")]), sum(&[(0, &[0; 20_000]), (20_000, b"x")]));
         let huge = file(&[(1 << 42, b"x")]);
         let copy = file(&[]);
-        assert_eq!(Checksum::copy(&huge, &copy, (1 << 42) + 1).unwrap(), Checksum::of(&copy).unwrap());
+        assert_eq!(Checksum::copy(&huge, &copy, (1 << 42) + 1).unwrap(), (Checksum::of(&copy).unwrap(), 1));
     }
 
     #[test]

@@ -88,7 +88,7 @@ fn copy_content(stored: &Node, directory: &Node, name: &OsStr, counts: &mut Coun
     let from = stored.open_for_reading().context("cannot open the file")?;
     let expected = Label::read(stored)?.checksum;
     let (copy, ()) = create_file(directory, name, |to| {
-        let found = Checksum::copy(&from, to, stored.meta.len())?;
+        let (found, _) = Checksum::copy(&from, to, stored.meta.len())?;
         ensure!(
             expected.is_none_or(|expected| expected == found),
             "{:?} is damaged; try another version with --at",

@@ -70,7 +70,7 @@ impl Scrub {
 fn rewrite(source: &Node, copy: &Node) -> Result<Checksum> {
     fs::chmod(copy.handle(), Mode::RUSR | Mode::WUSR)?;
     let to = File::create(copy.handle())?;
-    let checksum = Checksum::copy(&source.open_for_reading()?, &to, source.meta.len())?;
+    let (checksum, _) = Checksum::copy(&source.open_for_reading()?, &to, source.meta.len())?;
     sync_unless_local(&to)?;
     Ok(checksum)
 }

@@ -81,10 +81,10 @@ impl Staging {
         let (copy, read_bytes) = match (disk, from) {
             (Some(Disk::Snapshot(clone)), _) => {
                 let size = clone.metadata()?.len();
-                let (copy, checksum) =
+                let (copy, (checksum, read_bytes)) =
                     create_file(&directory, name.as_ref(), |to| Ok(Checksum::copy(clone, to, size)?))?;
                 Label::write(&copy, &snapshot_stamp(&source.meta), checksum)?;
-                (copy, size)
+                (copy, read_bytes)
             }
             (_, Some(from)) => {
                 let delta = Delta::find(source, current, known)?;
@@ -183,20 +183,17 @@ fn new_copy(
     name: &OsStr,
 ) -> Result<(Node, u64)> {
     let size = source.meta.len();
-    let mut read_bytes = 0;
-    let (copy, checksum) = match delta {
-        None => {
-            read_bytes = size;
-            create_file(directory, name, |to| Ok(Checksum::copy(from, to, size)?))?
-        }
+    let (copy, (checksum, read_bytes)) = match delta {
+        None => create_file(directory, name, |to| Ok(Checksum::copy(from, to, size)?))?,
         Some(Delta { copy: previous, checksum, ranges }) => create_file(directory, name, |to| {
             let old = previous.open_for_reading()?;
             fill(&old, to, previous.meta.len().min(size), &mut |_| Ok(()))?;
+            let mut read_bytes = 0;
             patch(from, to, &ranges, &mut |bytes| {
                 read_bytes += bytes;
                 Ok(())
             })?;
-            Ok(checksum.patched(&old, &directory.get(name)?.open_for_reading()?, &ranges)?)
+            Ok((checksum.patched(&old, &directory.get(name)?.open_for_reading()?, &ranges)?, read_bytes))
         })?,
     };
     Label::write(&copy, &stamp(&source.meta), checksum)?;
