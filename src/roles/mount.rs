@@ -224,6 +224,12 @@ fn mount_config(options: &MountArgs) -> MountConfig {
 /// Changes the options of an existing mount.
 fn remount(options: &MountArgs) -> Result<ExitCode> {
     Mount::change(&options.mountpoint, &mount_config(options))?;
+    if !options.ignored.is_empty() {
+        eprintln!(
+            "brickyard: a remount does not apply {}; to change that, unmount and mount again",
+            options.ignored.join(", ")
+        );
+    }
     Ok(ExitCode::SUCCESS)
 }
 

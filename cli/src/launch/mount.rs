@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 
 use fs_client::SessionClass;
 
@@ -95,6 +95,10 @@ const WITHOUT_EFFECT: [&str; 13] = [
 /// Options that the mount table shows for a FUSE mount, and that `mount -o remount` passes back.
 const IN_MOUNT_TABLE: [&str; 3] = ["user_id", "group_id", "max_read"];
 
+/// Options that change what programs see, and that a remount leaves as they are. It accepts them, because `mount(8)` adds
+/// those of fstab.
+const NOT_REMOUNTED: [&str; 5] = ["bufferdirect", "class", "dirsync", "stalereads", "streams"];
+
 /// The parsed command line.
 #[derive(Debug, Clone)]
 pub struct MountArgs {
@@ -116,6 +120,8 @@ pub struct MountArgs {
     pub netdev: bool,
     /// SELinux options, as they were given.
     pub contexts: Vec<String>,
+    /// The options that a remount cannot apply, as they were given.
+    pub ignored: Vec<String>,
     /// Whether this is the background process, whose parent waits for the ready line.
     pub background: bool,
     /// Whether this process is to take the mount over from the one that has started it.
@@ -226,6 +232,7 @@ impl MountArgs {
             mount_namespace,
             netdev: false,
             contexts: Vec::new(),
+            ignored: Vec::new(),
             root,
             mountpoint: absolute(mountpoint)?,
             foreground,
@@ -259,12 +266,16 @@ impl MountArgs {
         let options = || options.iter().flat_map(|list| split(list)).filter(|option| !option.is_empty());
         let is_remount = options().any(|option| option == "remount");
         for option in options() {
+            let name = option.split_once('=').map_or(option, |(name, _)| name);
             if !parsed.take(option)? && !sloppy {
-                let name = option.split_once('=').map_or(option, |(name, _)| name);
                 if is_remount && IN_MOUNT_TABLE.contains(&name) {
                     continue;
                 }
+                ensure!(!parsed.take(name)?, "mount option {name} takes no value");
                 bail!("unknown mount option {name:?}; {HELP}");
+            }
+            if is_remount && NOT_REMOUNTED.contains(&name.trim_start_matches("no")) {
+                parsed.ignored.push(option.to_owned());
             }
         }
         Ok(parsed)
@@ -485,6 +496,8 @@ mod tests {
             parse("10.0.0.1:/ /mnt -o rw,nodiratime,user_id=0,default_permissions,allow_other,remount")
                 .unwrap();
         assert!(parsed.remount && parsed.no_dir_atime && !parsed.no_atime);
+        let parsed = parse("10.0.0.1:/ /mnt -o remount,ro,nobufferdirect,class=ha").unwrap();
+        assert_eq!(parsed.ignored, ["nobufferdirect", "class=ha"]);
         for option in WITHOUT_EFFECT {
             assert!(parse(&format!("10.0.0.1:/ /mnt -o {option}")).is_ok(), "{option}");
         }
@@ -518,7 +531,7 @@ mod tests {
             ("10.0.0.1:/ /mnt -o wait=18446744073709551615", "86400 at most"),
             ("10.0.0.1:/ /mnt -o streams=off", "0 for none"),
             ("10.0.0.1:/ /mnt -o threads=0", "from 1 to 1024"),
-            ("10.0.0.1:/ /mnt -o bufferdirect=1", "bufferdirect"),
+            ("10.0.0.1:/ /mnt -o bufferdirect=1", "bufferdirect takes no value"),
             ("10.0.0.1:/ /mnt -o class=fast", "standard or ha"),
             ("10.0.0.1:/ /mnt -o class", "class"),
             ("10.0.0.1:/ /mnt -o metrics=127.0.0.1", "127.0.0.1:7000"),
