@@ -37,6 +37,16 @@ pub enum HandoverError {
     /// A message or the state is invalid.
     #[error("invalid handover message: {0}")]
     Invalid(String),
+    /// The threads that occupy the entries of a queue of FUSE over io_uring cannot be started.
+    #[error(
+        "cannot start {threads} threads: {source}; raise the limit on processes, or unmount and mount again"
+    )]
+    Threads {
+        /// The number of free entries.
+        threads: usize,
+        /// The cause.
+        source: std::io::Error,
+    },
     /// A system call has failed.
     #[error(transparent)]
     System(#[from] std::io::Error),

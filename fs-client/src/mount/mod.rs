@@ -310,7 +310,8 @@ fn begin(
             .map_err(|e| failed(refusal(&e)))?;
     let point =
         MountPoint::of_mount(path).ok_or_else(|| failed("it is not in the mount table".to_owned()))?;
-    adapter.kernel.locate(&point.path, point.device());
+    let calls = adapter.kernel.clone();
+    calls.locate(&point.path, point.device());
     let interrupts = adapter.interrupts().clone();
     let done = move || {
         done.send_replace(true);
@@ -322,6 +323,10 @@ fn begin(
         }
         failed(error.to_string())
     })?;
+    // The kernel gives a new root mode 0. A call whose reply a notification has voided would be checked against that.
+    if let Err(error) = calls.fetch_root() {
+        tracing::debug!(%error, "could not give the kernel the permissions of the root");
+    }
     Ok((point, server))
 }
 

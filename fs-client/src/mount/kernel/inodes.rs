@@ -78,6 +78,14 @@ impl KernelPages {
         }
     }
 
+    /// Makes the kernel request the attributes of the mount's root. Blocks.
+    pub(in crate::mount) fn fetch_root(&self) -> io::Result<Fetched> {
+        let (done, outcome) = channel();
+        let work = move |root: io::Result<OwnedFd>| drop(done.send(root.and_then(|root| Ok(fetch(&root)?))));
+        let _thread = self.with_opened(|root| rustix::io::dup(root), work)?;
+        outcome.recv().map_err(io::Error::other)?
+    }
+
     /// Makes the kernel look these directories up, each in the one before it and the first in the mount's root. The kernel
     /// moves the entries that it has elsewhere. Returns the last directory. Blocks.
     pub(in crate::mount) fn walk(&self, names: Vec<Vec<u8>>) -> io::Result<Ino> {

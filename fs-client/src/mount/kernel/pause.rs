@@ -86,7 +86,10 @@ impl Server {
         let gate = self.dispatcher.gate();
         gate.set_parking(true);
         for queue in self.dispatcher.queues() {
-            (0..queue.prepare_to_park()).try_for_each(|_| self.dispatcher.handler.call_from(queue.cpu))?;
+            let threads = queue.prepare_to_park();
+            (0..threads)
+                .try_for_each(|_| self.dispatcher.handler.call_from(queue.cpu))
+                .map_err(|source| HandoverError::Threads { threads, source })?;
         }
         while Instant::now() < deadline {
             device::interrupt_reads(&self.threads)?;

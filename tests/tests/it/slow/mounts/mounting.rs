@@ -61,6 +61,19 @@ fn mount_takes_what_other_filesystems_take() -> Result<()> {
     fleet.finish()
 }
 
+/// The kernel checks a call against its own permissions if it ignores the reply, as it does after a handover.
+#[test]
+fn the_kernel_has_the_permissions_of_a_new_root() -> Result<()> {
+    let (fleet, source) = start()?;
+    let node = &fleet.nodes[0];
+    for option in ["nobindroot", "bindroot"] {
+        node.sh(&format!("mount -t brickyard {source} /mnt/m -o {option}"))?;
+        let cached = node.sh("stat --cached=always -c %a /mnt/m")?;
+        ensure!(cached == node.sh("stat -c %a /mnt/m; umount /mnt/m")?, "{option}: {cached}");
+    }
+    fleet.finish()
+}
+
 /// autofs lets only the process group of its daemon reach a mount point that is being mounted.
 #[test]
 fn a_mount_leaves_its_callers_session_once_it_is_mounted() -> Result<()> {
