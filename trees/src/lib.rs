@@ -9,12 +9,14 @@
 //! | `attributes`, `flags` | owners, modes, times, extended attributes and the flags of `chattr` |
 //! | [`compare`] | whether two inodes have the same state or content |
 //! | [`copy`], [`clone`] | the content of one inode; a whole tree on one mount |
+//! | `concurrent` | calls on many files at once, and read-ahead across files |
 //! | [`workspace`] | the private directories in which commands work |
 //! | `direct`, `sync`, `encoding` | reads without read-ahead; durability; names in JSON |
 
 mod attributes;
 pub mod clone;
 pub mod compare;
+mod concurrent;
 pub mod copy;
 mod direct;
 mod encoding;
@@ -25,6 +27,7 @@ mod walk;
 pub mod workspace;
 
 pub use attributes::{Attributes, MAX_XATTR_BYTES, STAMP_XATTR};
+pub use concurrent::{ReadAhead, concurrently};
 pub use direct::DirectHandle;
 pub use encoding::Bytes;
 pub use flags::Flags;

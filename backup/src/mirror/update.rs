@@ -23,10 +23,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use rayon::prelude::*;
-use rayon::{ThreadPool, ThreadPoolBuilder};
 use rustix::io::Errno;
-use trees::{Attributes, Flags, Node, check_depth};
+use trees::{Attributes, Flags, Node, ReadAhead, check_depth, concurrently};
 
 use super::counterparts::{Counterpart, Counterparts, Divergence};
 use super::failures::{Failures, Scope};
@@ -35,10 +33,8 @@ use super::workspace::{self, Workspace, is_omitted, remove};
 use crate::Monitor;
 use crate::volume::{Diff, Volume};
 
-/// The most files that stay open for their `fsync`. A mount writes their data meanwhile, and commits it together.
+/// The most files that stay open for their `fsync`. A mount commits concurrent ones together.
 const MAX_UNSYNCED: usize = 128;
-/// The threads that set the attributes of those files.
-const THREADS: usize = 32;
 /// The name in the pool of a file that will replace another one.
 const REPLACEMENT: &str = "new";
 
@@ -103,9 +99,8 @@ pub(super) fn run(
     // Invariant 3: the links in the pool have advanced the change times.
     workspace.sync()?;
     let (unsynced, flagged, failures) = Default::default();
-    let threads = ThreadPoolBuilder::new().num_threads(THREADS).build().context("cannot start threads")?;
     let mut update =
-        Update { goal, workspace, pool, counterparts, unsynced, threads, flagged, failures, work, monitor };
+        Update { goal, workspace, pool, counterparts, unsynced, flagged, failures, work, monitor };
     let origin = if goal.since.is_some() { Origin::Common } else { Origin::Unknown };
     update.directory(top, &goal.root, &workspace.root, origin)?;
     update.sync_files()?;
@@ -124,7 +119,6 @@ struct Update<'a> {
     counterparts: Counterparts,
     /// The files that await their `fsync`, and then their attributes.
     unsynced: Vec<(PathBuf, Node, Attributes)>,
-    threads: ThreadPool,
     /// The inodes that get flags at the end. An immutable file can neither get a link nor lose one.
     flagged: Vec<(PathBuf, u64, Flags)>,
     failures: Failures,
@@ -190,8 +184,11 @@ impl Update<'_> {
         let changed = if is_root { Some(prepare()?) } else { self.note(path, Scope::Entry, prepare())? };
         let Some(changed) = changed else { return Ok(()) };
         let selected = self.counterparts.selected.remove(path).unwrap_or_default();
-        for name in changed.union(&selected) {
+        let names = Vec::from_iter(changed.union(&selected).cloned());
+        let mut ahead = (origin == Origin::Unknown).then(ReadAhead::default);
+        for (at, name) in names.iter().enumerate() {
             self.monitor.checkpoint()?;
+            let _open = ahead.as_mut().map(|ahead| ahead.advance(original, &names[at..]));
             self.work.examined += 1;
             let (path, is_intact) = (path.join(name), origin == Origin::Common && !changed.contains(name));
             let placed = self.entry(original, Slot { path: &path, parent: copy, name, origin, is_intact });
@@ -382,14 +379,11 @@ impl Update<'_> {
     fn sync_files(&mut self) -> Result<()> {
         let files = std::mem::take(&mut self.unsynced);
         self.work.files += files.len() as u64;
-        for (path, file, _) in &files {
-            file.fd.sync_all().with_context(|| cannot_copy(path))?;
-        }
+        let sync =
+            |(path, file, _): &(PathBuf, Node, _)| file.fd.sync_all().with_context(|| cannot_copy(path));
+        concurrently(&files, sync).into_iter().collect::<Result<()>>()?;
         self.monitor.checkpoint()?;
-        // Under the guard, each change waits for a commit. Concurrent changes share one.
-        let results: Vec<Result<()>> = self
-            .threads
-            .install(|| files.par_iter().map(|(_, file, attributes)| attributes.replace(file)).collect());
+        let results = concurrently(&files, |(_, file, attributes)| attributes.replace(file));
         for ((path, file, attributes), set) in files.iter().zip(results) {
             self.monitor.checkpoint()?;
             self.defer_flags(path, file, attributes);

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use rustix::fs::{self, Mode};
 use trees::copy::{copy_special, create_file};
-use trees::{Flags, Node, Syncer, check_depth};
+use trees::{Flags, Node, Syncer, check_depth, concurrently};
 
 use super::view::{Entry, View};
 use super::{Merge, Treatment};
@@ -24,7 +24,7 @@ use crate::label::Label;
 use crate::settings::Settings;
 
 const IN_USE: &str = "it exists, and a restore overwrites nothing; give a new path";
-/// The most files that stay open for their `fsync`. A mount writes their data meanwhile, and commits it together.
+/// The most files that stay open for their `fsync`. A mount commits concurrent ones together.
 const MAX_UNSYNCED: usize = 128;
 /// The most files without a checksum that are named. In a backup of an older release, no file has one.
 const MAX_NAMED: usize = 20;
@@ -193,8 +193,9 @@ impl Writer<'_> {
     }
 
     fn sync_files(&mut self) {
-        for (path, file) in self.unsynced.as_mut().map(std::mem::take).unwrap_or_default() {
-            self.note(&path, file.fd.sync_all().context("cannot write the file to disk"));
+        let files = self.unsynced.as_mut().map(std::mem::take).unwrap_or_default();
+        for ((path, _), synced) in files.iter().zip(concurrently(&files, |(_, file)| file.fd.sync_all())) {
+            self.note(path, synced.context("cannot write the file to disk"));
         }
     }
 

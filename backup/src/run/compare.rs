@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use trees::{Attributes, Bytes, Node, check_depth};
+use trees::{Attributes, Bytes, Node, ReadAhead, check_depth};
 
 use super::disks::{self, Disk};
 use super::listings::Listings;
@@ -138,8 +138,11 @@ impl<'a> Comparison<'a> {
             (Some(_), Selection::Entries(_)) => {}
         }
         let steps_before = self.plan.steps();
-        for name in names {
-            self.entry(&path.join(&name), source, copy, &name, selection.below(&name), disks.get(&name))?;
+        let names = Vec::from_iter(names);
+        let mut ahead = copy.is_none().then(ReadAhead::default);
+        for (at, name) in names.iter().enumerate() {
+            let _open = ahead.as_mut().map(|ahead| ahead.advance(source, &names[at..]));
+            self.entry(&path.join(name), source, copy, name, selection.below(name), disks.get(name))?;
         }
         let has_changed = old_attributes.as_ref() != Some(&attributes);
         if has_changed {
