@@ -42,11 +42,11 @@ pub struct Options {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Tree {
-    /// 1,000 files
+    /// 1,000 files, beside the standard tools
     Small,
     /// As many files as --files says
     Large,
-    /// One file of 1 TB with 16 MiB of data. The standard tools would read its holes, and do not run
+    /// One file of 1 TB with 16 MiB of data
     Sparse,
 }
 
@@ -126,7 +126,7 @@ impl Stage {
 
     fn row(&mut self, name: &str, ours: Run, (tool, script): (&str, &str)) -> Result<()> {
         let seconds = self.seconds(ours)?;
-        if self.tree == Tree::Sparse {
+        if self.tree != Tree::Small {
             println!("  {name:16} {seconds:8.2} s");
         } else {
             let reference = self.seconds(self.script(script)?)?;
@@ -179,7 +179,7 @@ impl Stage {
         Ok(())
     }
 
-    /// `check` reads all three copies of the tree in the first cluster.
+    /// `check` reads the tree and its copies in the first cluster: the restored one, and any of `rsync`.
     fn measure_cluster(&mut self) -> Result<()> {
         self.row("check", self.first.admin(&["check"])?, ("du", r#"du -s "$first""#))?;
         self.first.admin(&["pool", "create", "single", "--copies", "1"])?.ok()?;
