@@ -7,6 +7,7 @@
 //! 4. A failed lookup, or an invalidation that races with a move, can cost a directory its entry. If the kernel does not
 //!    forget the directory, a process uses it, and the mount restores its path
 //!    (`a_directory_without_an_entry_gets_its_path_back`).
+//! 5. The entry of a parked directory does not keep it from being freed (`a_parked_directory_is_freed`).
 
 use std::io;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use wire::meta::{Move, Moves, Name, Place};
 use super::Lent;
 use super::moves::MOVE_LIMIT;
 use crate::error::Error;
-use crate::mount::kernel::{PRIVATE_NAME, StaleEntry};
+use crate::mount::kernel::{PRIVATE_NAME, PRIVATE_NODE, StaleEntry};
 use crate::mount::root::node_of;
 use crate::timing::LOAN_MARGIN;
 
@@ -198,12 +199,13 @@ impl Lent {
     /// Makes `getcwd` fail in a removed directory. `..` goes on leading to its parent.
     async fn drop_entry(&self, dir: Ino) -> io::Result<()> {
         if self.places.lock().get(dir).is_none() {
-            return self.park(dir).await;
+            self.park(dir).await?;
         }
         let Some(kernel) = self.calls.notifier.get().cloned() else { return Ok(()) };
         let possible = self.places.lock().possible(dir);
         for place in possible {
-            let node = node_of(place.parent, self.root);
+            let is_parked = place.parent == dir;
+            let node = if is_parked { PRIVATE_NODE } else { node_of(place.parent, self.root) };
             // The leader can report a `rename` of this kernel before its reply has put another directory in the place.
             let waiting = kernel.clone();
             self.client.runtime().spawn_blocking(move || waiting.wait_for_locks(&[node])).await??;

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use brickyard_tests::cluster::Workshop;
 use brickyard_tests::expected::{EVICTION, OUTAGE};
 use brickyard_tests::held::Held;
-use brickyard_tests::{HostCluster, wait};
+use brickyard_tests::{HostCluster, status, wait};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::mount::{UnmountFlags, mount_bind, unmount};
 
@@ -103,6 +103,22 @@ pub(super) fn a_directory_outside_the_mount_has_no_path(exported: &Dirs, outside
     let path = held.path()?;
     ensure!(!path.as_deref().is_some_and(Path::exists), "{path:?} names an inode");
     Ok(())
+}
+
+/// The mount has given the directory an entry of its own, in a place that no report names.
+pub(super) fn a_parked_directory_is_freed(
+    cluster: &HostCluster,
+    exported: &Dirs,
+    outside: &Path,
+) -> Result<()> {
+    let parked = exported.below("parked")?;
+    let held = Held::enter(&parked.here)?;
+    fs::rename(&parked.there, outside.join("parked"))?;
+    wait::until_true("the directory has left", LIMIT, || Ok(held.path()?.as_ref() != Some(&parked.here)))?;
+    fs::remove_dir(outside.join("parked"))?;
+    drop(held);
+    std::env::set_current_dir("/")?;
+    wait::until_true("no orphan is left", LIMIT, || Ok(status::number(&cluster.status()?, "orphans")? == 0))
 }
 
 /// No report names the directory when it returns with a parent that the kernel has never had.
