@@ -20,6 +20,7 @@ const TOLD: Duration = Duration::from_secs(30);
 const STILL: Duration = Duration::from_secs(1);
 /// Such warnings come within so long.
 const AFTERWARDS: Duration = Duration::from_secs(20);
+const HUNG_DISK: &str = "this server's disk hangs";
 
 /// The lines a process wrote to standard error, growing while it runs.
 #[derive(Clone, Debug, Default)]
@@ -154,11 +155,12 @@ fn is_panic(line: &str) -> bool {
     line.contains("thread '") && line.contains("panicked at")
 }
 
-/// Whether the machine may be the reason for a line of trouble, having stood still for so long before: not for an error, nor for a panic.
+/// Whether the machine may be the reason for a line of trouble, having stood still for so long before. That holds for a
+/// warning, and for the one error that only reports the standstill.
 fn is_excused(line: &str, still: Duration) -> bool {
     let plain = without_colours(line);
     let is_warning = plain.split_whitespace().take(3).any(|word| word == "WARN");
-    still >= STILL && (is_warning || plain.contains("\"level\":\"WARN\""))
+    still >= STILL && (is_warning || plain.contains("\"level\":\"WARN\"") || fits(&plain, HUNG_DISK))
 }
 
 /// Whether a log line reports trouble: level WARN or ERROR among its first words, or a panic.
@@ -235,5 +237,7 @@ mod tests {
         assert!(is_excused(warning, STILL) && !is_excused(warning, STILL / 2));
         assert!(!is_excused("2026-11-22T10:00:00.3Z ERROR mount: written data is lost", STILL * 5));
         assert!(!is_excused("thread 'main' panicked at src/main.rs:1:1:", STILL * 5));
+        let hung = format!("2026-11-22T10:00:00.3Z ERROR raft_log: {HUNG_DISK}");
+        assert!(is_excused(&hung, STILL * 5) && !is_excused(&hung, Duration::ZERO));
     }
 }
