@@ -100,16 +100,21 @@ pub fn number_of_group(name: &str) -> Option<u32> {
     Group::from_name(name).ok().flatten().map(|group| group.gid.as_raw())
 }
 
-/// Takes a user's identity for good, and maybe one more group. Only for a process with one thread.
-pub fn become_user(name: &str, uid: u32, gid: u32, extra: Option<u32>) -> Result<(), String> {
+/// Takes a user's identity for good, with some more groups. Only for a process with one thread.
+pub fn become_user(
+    name: &str,
+    uid: u32,
+    gid: u32,
+    extra: impl IntoIterator<Item = u32>,
+) -> Result<(), String> {
     if !rustix::process::geteuid().is_root() {
         let me = rustix::process::geteuid().as_raw();
         return if me == uid { Ok(()) } else { Err(format!("uid {me} can't become {name}")) };
     }
     let c_name = CString::new(name).map_err(|_| "the user's name has a NUL in it".to_owned())?;
     let (uid, gid) = (Uid::from_raw(uid), Gid::from_raw(gid));
-    let groups =
-        nix::unistd::getgrouplist(&c_name, gid).map(|own| own.into_iter().chain(extra.map(Gid::from_raw)));
+    let groups = nix::unistd::getgrouplist(&c_name, gid)
+        .map(|own| own.into_iter().chain(extra.into_iter().map(Gid::from_raw)));
     groups
         .and_then(|groups| nix::unistd::setgroups(&groups.collect::<Vec<_>>()))
         .map_err(|e| format!("can't take the groups of {name}: {e}"))?;

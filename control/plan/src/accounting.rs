@@ -4,8 +4,10 @@
 //! run. The tasks that one command deletes while they wait share a line.
 
 mod entry;
+mod line;
 
 pub use entry::{Details, Entry};
+pub use line::{Head, Line};
 
 use crate::allocation::{Allocation, Share};
 use crate::config::settings::Settings;
@@ -178,7 +180,7 @@ fn fields(
         or_none(&new.request.project),
         "defaultdepartment".into(),
         or_none(&allocation.parallel),
-        first.map_or(new.request.slots().0, |_| allocation.slots()).to_string(),
+        first.map_or(new.request.slots().0, |_| allocation.cpu_count()).to_string(),
         task.to_string(),
         format!("{:.6}", usage.utime_s + usage.stime_s),
         format!("{:.6}", usage.memory_gib_s),

@@ -8,7 +8,7 @@ use crate::config::queues::{ParallelEnvironment, QueueConfig};
 use crate::config::reservations::Booking;
 use crate::config::resources::{Kind, QOS, RESERVATION, Resource, Value};
 use crate::config::settings::{Member, Settings};
-use crate::qos_limits::{about_limit, qos_limit};
+use crate::limits::{about_limit, qos_limit};
 use crate::queue::Queue;
 use crate::record::{Job, NewJob};
 use crate::request::Request;
@@ -145,7 +145,9 @@ pub(crate) fn closed_to(
     if !project.is_some_and(|project| settings.admits(&project.user_lists, &project.xuser_lists, member)) {
         return Some("the user is not in the job's project");
     }
-    let is_welcome = (projects.is_empty() || is_listed(projects, name)) && !is_listed(xprojects, name);
+    // A list that has a project also has those below it.
+    let is_in = |list: &[String]| settings.lineage(Some(name)).any(|project| is_listed(list, &project.name));
+    let is_welcome = (projects.is_empty() || is_in(projects)) && !is_in(xprojects);
     (!is_welcome).then_some("it does not take the job's project")
 }
 

@@ -37,9 +37,43 @@ pub struct Share {
     /// For `-binding pe`: their cores as `SOCKET,CORE:SOCKET,CORE`.
     #[serde(skip_serializing_if = "is_default")]
     pub cores: String,
+    /// The number of its GPUs of each type that is known.
+    #[serde(skip_serializing_if = "is_default")]
+    pub gpu_kinds: BTreeMap<String, u64>,
+    /// For an exclusive Slurm job: the slots of the whole host. `slots` are those that it has asked for.
+    #[serde(skip_serializing_if = "is_default")]
+    pub whole_slots: u32,
 }
 
 impl Share {
+    /// The slots that its job may use.
+    pub fn cpu_count(&self) -> u32 {
+        self.slots.max(self.whole_slots)
+    }
+
+    /// Adds the share of another component of its job on the same host.
+    fn unite(&mut self, other: &Share) {
+        let mut named: Vec<(u32, String)> = [&*self, other]
+            .into_iter()
+            .flat_map(|share| share.gpus().iter().copied().zip(share.gpu_names.iter().cloned()))
+            .collect();
+        named.sort_unstable();
+        self.gpu_names = named.into_iter().map(|(_, name)| name).collect();
+        self.slots += other.slots;
+        for (own, others) in [(&mut self.consumed, &other.consumed), (&mut self.gpu_kinds, &other.gpu_kinds)]
+        {
+            others.iter().for_each(|(name, amount)| *own.entry(name.clone()).or_default() += amount);
+        }
+        for (name, numbers) in &other.devices {
+            let own = self.devices.entry(name.clone()).or_default();
+            own.extend(numbers);
+            own.sort_unstable();
+        }
+        self.cpus.extend(&other.cpus);
+        self.cpus.sort_unstable();
+        self.cpus.dedup();
+    }
+
     /// The number of its GPUs.
     pub fn gpu_count(&self) -> u64 {
         self.consumed.get(Resource::GPU).copied().unwrap_or(0)
@@ -63,6 +97,15 @@ impl Share {
     pub fn memory_bytes(&self) -> u64 {
         self.consumed.get(MEMORY).copied().unwrap_or(0)
     }
+}
+
+/// The number of GPUs of each known type in some shares.
+pub fn gpu_kinds(shares: &[Share]) -> BTreeMap<String, u64> {
+    let mut all = BTreeMap::new();
+    for (kind, count) in shares.iter().flat_map(|share| &share.gpu_kinds) {
+        *all.entry(kind.clone()).or_default() += count;
+    }
+    all
 }
 
 /// What the planner has granted. Later changes of the job or the settings leave it as it is.
@@ -91,6 +134,18 @@ pub struct Allocation {
     /// The reservation in which it runs.
     #[serde(skip_serializing_if = "is_default")]
     pub reservation: Option<String>,
+    /// The uid of its job. A VM has none.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) user: Option<u32>,
+    /// See [`Request::excludes_other_users`](crate::Request::excludes_other_users).
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) excludes_other_users: bool,
+    /// See [`Allocation::billing`], in thousandths.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) billing_milli: Option<u64>,
+    /// For a heterogeneous job: what each component has of `shares`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub components: Vec<Vec<Share>>,
 }
 
 impl Allocation {
@@ -102,6 +157,38 @@ impl Allocation {
     /// The slots on all hosts together.
     pub fn slots(&self) -> u32 {
         self.shares.iter().map(|share| share.slots).sum()
+    }
+
+    /// The slots that its job may use on all hosts together.
+    pub fn cpu_count(&self) -> u32 {
+        self.shares.iter().map(Share::cpu_count).sum()
+    }
+
+    /// The GPUs on all hosts together.
+    pub fn gpu_count(&self) -> u64 {
+        self.shares.iter().map(Share::gpu_count).sum()
+    }
+
+    /// What a second of it adds to the usage of its user, by the [weights](crate::config::billing::Billing) at its start.
+    pub fn billing(&self) -> f64 {
+        self.billing_milli.map_or(self.slots().into(), |milli| milli as f64 / 1000.0)
+    }
+
+    /// Adds the next component of a heterogeneous job.
+    pub(crate) fn add_component(&mut self, next: &Allocation) {
+        if self.components.is_empty() {
+            self.components.push(self.shares.clone());
+        }
+        self.components.push(next.shares.clone());
+        for share in &next.shares {
+            match self.shares.iter_mut().find(|own| own.host == share.host) {
+                Some(own) => own.unite(share),
+                None => self.shares.push(share.clone()),
+            }
+        }
+        self.exclusive |= next.exclusive;
+        self.excludes_other_users |= next.excludes_other_users;
+        self.billing_milli = self.billing_milli.zip(next.billing_milli).map(|(own, next)| own + next);
     }
 
     /// The queue of all its shares.
@@ -265,34 +352,4 @@ impl QueueSwitches {
             drain: own.drain,
         }
     }
-}
-
-/// The past usage of a user or a project: slots times wall-clock time.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Spent {
-    pub(crate) slot_ms: u64,
-    /// When its last run ended, which is when `slot_ms` was right.
-    pub at_ms: i64,
-}
-
-impl Spent {
-    /// What is left of it at a later time.
-    pub fn at(self, now_ms: i64, half_life_s: u64) -> f64 {
-        let age_s = now_ms.saturating_sub(self.at_ms).max(0) as f64 / 1000.0;
-        self.slot_ms as f64 * 0.5f64.powf(age_s / half_life_s as f64)
-    }
-
-    pub(crate) fn add(&mut self, slot_ms: u64, now_ms: i64, half_life_s: u64) {
-        let slot_ms = (self.at(now_ms, half_life_s) as u64).saturating_add(slot_ms);
-        *self = Spent { slot_ms, at_ms: now_ms.max(self.at_ms) };
-    }
-}
-
-/// Past usage, for the fair-share policy.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct History {
-    /// By uid.
-    pub users: BTreeMap<u32, Spent>,
-    /// By the project's name.
-    pub projects: BTreeMap<String, Spent>,
 }

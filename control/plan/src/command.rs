@@ -68,6 +68,15 @@ pub enum Command {
         /// Includes runs that are not rerunnable.
         force: bool,
     },
+    /// Queues the tasks of a Slurm job again that are over.
+    Revive {
+        /// The job.
+        job: JobId,
+        /// Its task numbers.
+        tasks: Option<Ranges>,
+        /// They get a user hold.
+        hold: bool,
+    },
     /// The job as it should be. Only the fields that `qalter` can change are read.
     Alter(Box<NewJob>),
     /// Changes the state of a queue.
@@ -221,6 +230,9 @@ impl Queue {
                 require(*limit_s <= u32::MAX.into(), Refusal::Invalid(too_long))?;
                 Ok(Record::TimeLimited { keys: runs(job, tasks.as_ref(), |_| true)?, limit_s: *limit_s })
             }
+            Command::Revive { job, tasks, hold } => {
+                self.decide_revival(actor, *job, tasks.as_ref(), *hold, now_ms)
+            }
             Command::Alter(wanted) => self.alter(actor, wanted).map(Record::Altered),
             Command::Switch { queue, host, switch } => {
                 let is_owner =
@@ -265,7 +277,7 @@ impl Queue {
             slurm,
             ..
         } = wanted.clone();
-        let new = NewJob {
+        let mut new = NewJob {
             name,
             task_limit,
             priority,
@@ -278,6 +290,7 @@ impl Queue {
             slurm: old.slurm.as_ref().and(slurm).or_else(|| old.slurm.clone()),
             ..old.clone()
         };
+        new.is_reshaped |= new.request != old.request || new.slurm != old.slurm;
         require(actor.is_operator || new.priority <= old.priority, Refusal::NotPermitted)?;
         // These decide what runs under the owner's uid, and which files it writes.
         let starts_alike = new.overrides == old.overrides && new.name == old.name;

@@ -26,6 +26,9 @@ pub struct Hardware {
     /// In the order of their numbers.
     #[serde(skip_serializing_if = "is_default")]
     pub gpus: Vec<Gpu>,
+    /// The places in `gpus` of those that have vanished or do not answer.
+    #[serde(skip_serializing_if = "is_default")]
+    pub failed_gpus: Vec<u32>,
     /// No search for GPUs has ended yet, so the host may have some that `gpus` lacks.
     #[serde(skip_serializing_if = "is_default")]
     pub are_gpus_unknown: bool,
@@ -188,10 +191,24 @@ pub fn gpu_count(config: Option<&HostConfig>, found: &Hardware, policy: &Policy)
     }
 }
 
-/// How many of the GPUs that a host's settings count are neither listed there nor found.
-pub fn missing_gpus(config: Option<&HostConfig>, found: &Hardware) -> u64 {
+/// The numbers of those of a host's [offered](gpu_count) GPUs that have failed. No job gets them.
+pub fn failed_gpus(config: Option<&HostConfig>, found: &Hardware, policy: &Policy) -> Vec<u32> {
+    if found.failed_gpus.is_empty() {
+        return Vec::new();
+    }
+    let has_failed =
+        |gpu: &Gpu| gpu.place_among(&found.gpus).is_some_and(|place| found.failed_gpus.contains(&place));
+    (0..)
+        .zip(gpus_of(config, found, policy))
+        .filter_map(|(number, gpu)| has_failed(&gpu).then_some(number))
+        .collect()
+}
+
+/// How many of the GPUs that a host should offer have failed, or are neither listed in its settings nor found.
+pub fn missing_gpus(config: Option<&HostConfig>, found: &Hardware, policy: &Policy) -> u64 {
     let named = config.and_then(|config| config.resources.get(Resource::GPU)).and_then(Value::amount);
     named.unwrap_or(0).saturating_sub(known_gpus(config, found).len() as u64)
+        + failed_gpus(config, found, policy).len() as u64
 }
 
 /// The GPUs that a host offers, at most [`GPUS_MAX`]. The place of each is its number in

@@ -6,7 +6,7 @@
 //! out. After a crash it applies the journal again and carries out [`Queue::outstanding`], so every effect is idempotent.
 //!
 //! 1. A job number is accepted once, even if its submission shows up again after the job is over.
-//! 2. A task has at most one live run. A task that was done, deleted or lost never runs again.
+//! 2. A task has at most one live run. A task that was done, deleted or lost runs again only by a user's command.
 //! 3. Every task of an accepted job is in exactly one place: waiting, running, in error or over.
 //! 4. The same records give the same queue.
 //!
@@ -24,16 +24,19 @@ mod ending;
 mod entitlement;
 pub mod fs_usage;
 pub mod hardware;
+pub mod history;
 pub mod ids;
 mod lane;
+mod limits;
 mod offers;
 pub mod planner;
-mod qos_limits;
+
 mod queue;
 mod ranges;
 mod readiness;
 pub mod record;
 pub mod request;
+pub mod revival;
 mod shape;
 pub mod slurm;
 pub mod steps;
@@ -49,5 +52,6 @@ pub use lane::Lane;
 pub use offers::turn;
 pub use queue::{Effect, Queue};
 pub use ranges::Ranges;
+pub use readiness::Blocker;
 pub use record::{Exit, Finished, Job, Ledger, NewJob, Phase, Record, Run, TaskEnd, Usage, Verdict};
 pub use request::Request;

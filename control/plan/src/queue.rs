@@ -4,9 +4,10 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use crate::allocation::{Allocation, Delivery, History, Order, QueueSwitches};
+use crate::allocation::{Allocation, Delivery, Order, QueueSwitches};
 use crate::config::FINISHED_MAX;
 use crate::config::resources::QOS;
+use crate::history::History;
 use crate::ids::{JobId, RunKey, TaskId};
 use crate::ranges::Ranges;
 use crate::record::{BAD_ENDS_MAX, Exit, Finished, Job, NewJob, Phase, Record, Run, TaskEnd, Verdict};
@@ -25,7 +26,7 @@ pub enum Effect {
     Withdraw(RunKey, String),
     /// The state of an offer to this host has changed.
     Refresh(String),
-    /// The job is over: its submission goes from the spool.
+    /// The job is over: its submission goes from the spool, unless it [can be queued again](crate::revival).
     Drop(JobId),
 }
 
@@ -190,6 +191,7 @@ impl Job {
             more_failed,
             reserved: false,
             preemptions: 0,
+            past_runs: Default::default(),
         }
     }
 
@@ -244,8 +246,11 @@ impl Job {
 
     fn end_task(&mut self, task: TaskId, end: TaskEnd) {
         self.over += 1;
-        self.attempts.remove(&task);
-        self.returns.remove(&task);
+        let last = self.attempts.remove(&task).unwrap_or(0);
+        let returns = self.returns.remove(&task).unwrap_or(0);
+        if self.new.is_revivable() {
+            self.past_runs.note(task, last, returns);
+        }
         let good = end.exit_status == 0 && end.failed == 0 && end.verdict == Verdict::Done;
         if !good && self.bad_ends.len() < BAD_ENDS_MAX {
             self.bad_ends.insert(task, end);
@@ -364,7 +369,7 @@ impl Job {
                 self.waiting.remove(index);
             }
             self.errors.remove(&task);
-            self.runs.remove(&task);
+            self.attempts.extend(self.runs.remove(&task).map(|run| (task, run.run)));
             self.end_task(task, TaskEnd::new(&Exit::default(), &Verdict::Deleted));
         }
         Ok(effects)
@@ -506,6 +511,7 @@ impl Queue {
                 Ok(if *hold { job.recall_ahead() } else { Vec::new() })
             }),
             Record::Cleared { job, tasks } => self.edit(*job, |job| job.clear(tasks.as_ref())),
+            Record::Revived { job, tasks, hold } => self.revive(*job, tasks.as_ref(), *hold),
             Record::Reserved { job } => self.edit(*job, |job| job.reserved = true),
             Record::OwnerNamed { job, owner, group } => {
                 self.edit(*job, |job| (job.new.owner, job.new.group) = (owner.clone(), group.clone()))
@@ -593,9 +599,9 @@ impl Queue {
             self.index.add(job);
             return effects;
         }
-        if let Some(Job { new, bad_ends, more_failed, .. }) = self.jobs.remove(&id) {
+        if let Some(Job { new, bad_ends, more_failed, past_runs, .. }) = self.jobs.remove(&id) {
             self.index.unregister(&new);
-            let finished = Finished { new, ended_ms: at_ms, bad_ends, more_failed };
+            let finished = Finished { new, ended_ms: at_ms, bad_ends, more_failed, past_runs };
             self.pass_on_outcome(&finished);
             self.finished.push_back(finished);
             self.finished.drain(..self.finished.len().saturating_sub(FINISHED_MAX));
@@ -676,15 +682,12 @@ impl Queue {
 
     /// Adds a run that ends to the past usage of its user and its project.
     fn charge(&mut self, key: RunKey, exit: &Exit, half_life_s: u64) {
-        let (Some((job, run)), Some(started_ms), 1..) = (self.live(key), exit.started_ms, half_life_s) else {
+        let Some(job) = self.jobs.get(&key.job) else { return };
+        let (Some(run), Some(started_ms), 1..) = (job.runs.get(&key.task), exit.started_ms, half_life_s)
+        else {
             return;
         };
         let wall_ms = u64::try_from(exit.ended_ms.saturating_sub(started_ms)).unwrap_or(0);
-        let slot_ms = wall_ms.saturating_mul(run.allocation.slots().into());
-        let (uid, project) = (job.new.uid, job.new.request.project.clone());
-        self.history.users.entry(uid).or_default().add(slot_ms, exit.ended_ms, half_life_s);
-        if let Some(project) = project {
-            self.history.projects.entry(project).or_default().add(slot_ms, exit.ended_ms, half_life_s);
-        }
+        self.history.charge(&job.new, &run.allocation, wall_ms, exit.ended_ms, half_life_s);
     }
 }

@@ -13,6 +13,40 @@ use crate::queue::Queue;
 use crate::ranges::Ranges;
 use crate::record::{Job, NewJob, Record, Run};
 
+/// What keeps a task from its turn, whatever the hosts have free.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Blocker {
+    /// An operator holds it.
+    AdminHold,
+    /// Its user holds it.
+    UserHold,
+    /// It waits for another job.
+    Dependency,
+    /// Its dependency can never be met.
+    FailedDependency,
+    /// Its earliest start is to come.
+    BeginTime,
+    /// As many tasks of its array run as may.
+    TaskLimit,
+    /// It is in error state.
+    Error,
+}
+
+impl Blocker {
+    /// Slurm's word for it.
+    pub fn reason(self) -> &'static str {
+        match self {
+            Blocker::AdminHold => "JobHeldAdmin",
+            Blocker::UserHold => "JobHeldUser",
+            Blocker::Dependency => "Dependency",
+            Blocker::FailedDependency => "DependencyNeverSatisfied",
+            Blocker::BeginTime => "BeginTime",
+            Blocker::TaskLimit => "JobArrayTaskLimit",
+            Blocker::Error => "ErrorState",
+        }
+    }
+}
+
 impl Queue {
     /// The jobs of `-hold_jid` that are not over. An earlier job that the master has not accepted yet counts too.
     pub(crate) fn predecessors<'a>(&'a self, job: &'a Job) -> impl Iterator<Item = JobId> + 'a {
@@ -52,6 +86,44 @@ impl Queue {
             free.intersect(&self.standing(job).met);
         }
         if conditions.singleton && !conditions.any_of { free.first().into_iter().collect() } else { free }
+    }
+
+    /// The places of a job's tasks that wait or are in error state, by what keeps them from their turn. Each group has some.
+    pub fn blockers(&self, job: &Job, now_ms: i64) -> Vec<(Option<Blocker>, Ranges)> {
+        let new = &job.new;
+        let mut groups = Vec::new();
+        if new.is_held() {
+            groups.push((
+                Some(if new.system_hold { Blocker::AdminHold } else { Blocker::UserHold }),
+                job.waiting.clone(),
+            ));
+        } else {
+            let is_early = new.waits.until_ms.is_some_and(|until_ms| until_ms > now_ms);
+            let is_throttled = new.task_limit > 0 && job.runs.len() >= new.task_limit as usize;
+            let free = self.unblocked(job);
+            let kept = (free != job.waiting).then(|| self.kept(job, &free));
+            groups.push((
+                is_early.then_some(Blocker::BeginTime).or(is_throttled.then_some(Blocker::TaskLimit)),
+                free,
+            ));
+            groups.extend(kept.into_iter().flatten().map(|(blocker, places)| (Some(blocker), places)));
+        }
+        let errors = job.errors.keys().filter_map(|task| new.tasks().index(*task));
+        groups.push((Some(Blocker::Error), errors.collect()));
+        groups.retain(|(_, places)| !places.is_empty());
+        groups
+    }
+
+    /// The waiting tasks other than the `free` ones.
+    fn kept(&self, job: &Job, free: &Ranges) -> [(Blocker, Ranges); 3] {
+        let mut left = job.waiting.clone();
+        left.subtract(free);
+        let [held, barred] = [job.held.clone(), self.standing(job).barred].map(|mut places| {
+            places.intersect(&left);
+            left.subtract(&places);
+            places
+        });
+        [(Blocker::UserHold, held), (Blocker::Dependency, left), (Blocker::FailedDependency, barred)]
     }
 
     /// The state of all conditions of a job together.

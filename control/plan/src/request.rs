@@ -14,6 +14,9 @@ pub use crate::shape::{
     Binding, BindingMode, CorePlace, CoreRequest, GpuRequest, HostCount, Strategy, is_gpu_kind,
 };
 
+/// The most components of a heterogeneous job, as in Slurm.
+const COMPONENTS_MAX: usize = 128;
+
 /// For `skip_serializing_if`.
 pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
@@ -77,6 +80,15 @@ pub struct Request {
     /// `--reservation`. `-l reservation` is in `hard`, and `Settings::reservation_name` reads both.
     #[serde(skip_serializing_if = "is_default")]
     pub reservation: Option<String>,
+    /// `--nodelist`: hosts that it must get, besides any others that it needs.
+    #[serde(skip_serializing_if = "is_default")]
+    pub required_hosts: Vec<String>,
+    /// `--exclusive=user`: it shares its hosts only with the jobs of its own user.
+    #[serde(skip_serializing_if = "is_default")]
+    pub excludes_other_users: bool,
+    /// The components of a heterogeneous job after the first, which this request describes.
+    #[serde(skip_serializing_if = "is_default")]
+    pub components: Vec<Request>,
 }
 
 /// `-pe`.
@@ -195,6 +207,29 @@ impl Request {
         self.hard.get("excl") == Some(&Value::Flag(true))
     }
 
+    /// Whether it has Slurm's `--mem=0`, which asks for all memory of each host.
+    pub fn takes_all_memory(&self) -> bool {
+        self.per_host.contains("h_vmem") && self.amount("h_vmem") == Some(0)
+    }
+
+    /// This request, and those of the further components of a heterogeneous job.
+    pub fn each_component(&self) -> impl Iterator<Item = &Request> {
+        [self].into_iter().chain(&self.components)
+    }
+
+    fn components_fault(&self) -> Option<String> {
+        if self.components.len() >= COMPONENTS_MAX
+            || self.components.iter().any(|own| !own.components.is_empty())
+        {
+            return Some(format!("a heterogeneous job may have {COMPONENTS_MAX} components"));
+        }
+        let differs = |own: &Request| own.queues.len() != 1 || own.queues != self.queues;
+        if self.components.iter().any(differs) {
+            return Some("all components of a heterogeneous job must have the same single partition".into());
+        }
+        self.components.iter().find_map(Request::fault)
+    }
+
     /// The least and the most slots.
     pub fn slots(&self) -> (u32, u32) {
         let plain = self.amount("slots").map_or(1, |slots| u32::try_from(slots).unwrap_or(u32::MAX));
@@ -235,6 +270,8 @@ impl Request {
             .or_else(|| self.gpus.as_ref()?.fault())
             .or_else(|| self.hosts?.fault())
             .or_else(|| self.cores.fault())
+            .or_else(|| list_fault("required hosts", &self.required_hosts))
+            .or_else(|| self.components_fault())
     }
 }
 
@@ -269,7 +306,7 @@ impl Waits {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Notes {
-    /// `-m`: letters of `beas`, and `f` for Slurm's `FAIL`.
+    /// `-m`: letters of `beas`. Slurm's `FAIL` is `f`, `TIME_LIMIT` is `t`, and `TIME_LIMIT_50` to `TIME_LIMIT_90` are their first digit.
     #[serde(skip_serializing_if = "is_default")]
     pub mail_at: String,
     /// `-M`. Empty means the owner.

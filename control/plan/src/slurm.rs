@@ -134,6 +134,9 @@ pub struct SlurmJob {
     /// The command line that has submitted it, of at most [`PATH_MAX`] bytes.
     #[serde(skip_serializing_if = "is_default")]
     pub submit_line: String,
+    /// The options of the further components of a heterogeneous job.
+    #[serde(skip_serializing_if = "is_default")]
+    pub components: Vec<SlurmJob>,
 }
 
 impl SlurmJob {
@@ -142,8 +145,17 @@ impl SlurmJob {
         if self.name == name || clean_name(&self.name) == name { &self.name } else { name }
     }
 
+    /// These options, and those of the further components of a heterogeneous job.
+    pub fn each_component(&self) -> impl Iterator<Item = &SlurmJob> {
+        [self].into_iter().chain(&self.components)
+    }
+
     /// Describes a limit that it exceeds.
     pub fn fault(&self) -> Option<String> {
+        self.own_fault().or_else(|| self.components.iter().find_map(SlurmJob::own_fault))
+    }
+
+    fn own_fault(&self) -> Option<String> {
         let texts = [
             ("--job-name", &self.name, ENTRY_MAX),
             ("--comment", &self.comment, ENTRY_MAX),

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Category, FIELDS, FROM_ZERO, PREEMPTION};
-use crate::allocation::Share;
+use super::{Category, FIELDS, Line, PREEMPTION};
+use crate::allocation::{Share, gpu_kinds};
 use crate::config::qos::NORMAL;
 use crate::config::resources::{Kind, LIMIT_MEMORY, builtin};
 use crate::config::settings::Settings;
@@ -49,9 +49,21 @@ pub struct Details {
     /// The GPUs on all its hosts. For tasks that have no run: the fewest that each would have got.
     #[serde(skip_serializing_if = "is_default")]
     pub gpus: u64,
-    /// The same by their type, if the job has asked for one.
+    /// The same by their type, as far as that is known.
     #[serde(skip_serializing_if = "is_default")]
     pub gpu_kinds: BTreeMap<String, u64>,
+    /// See [`Usage::gpu_busy`](crate::Usage::gpu_busy).
+    #[serde(skip_serializing_if = "is_default")]
+    pub gpu_busy: Option<u8>,
+    /// See [`Allocation::billing`](crate::Allocation::billing), rounded.
+    #[serde(skip_serializing_if = "is_default")]
+    pub billing: Option<u64>,
+    /// The memory that was reserved on all its hosts.
+    #[serde(skip_serializing_if = "is_default")]
+    pub reserved_bytes: u64,
+    /// For a heterogeneous job: what each component has had.
+    #[serde(skip_serializing_if = "is_default")]
+    pub components: Vec<Vec<Share>>,
     /// See [`Run::run`]; 0 for tasks that have no run.
     #[serde(skip_serializing_if = "is_default")]
     pub run: u32,
@@ -135,10 +147,16 @@ impl Details {
             state => state,
         };
         let shares = &run.allocation.shares;
-        let details = Details::new(new, state, shares.iter().map(Share::gpu_count).sum())?;
+        let details = Details::new(new, state, run.allocation.gpu_count())?;
+        let gpu_kinds = Some(gpu_kinds(shares)).filter(|kinds| !kinds.is_empty());
         Some(Details {
             is_final: *verdict != Verdict::Requeued,
             cancelled_by: run.deleted_by,
+            gpu_kinds: gpu_kinds.unwrap_or(details.gpu_kinds.clone()),
+            gpu_busy: exit.usage.gpu_busy,
+            billing: Some(run.allocation.billing().round() as u64),
+            reserved_bytes: shares.iter().map(Share::memory_bytes).sum(),
+            components: run.allocation.components.clone(),
             restarts: run.restarts(),
             time_limit_s: run.allocation.duration_s.or(details.time_limit_s),
             run: run.run,
@@ -217,6 +235,10 @@ pub struct Entry {
     pub user_s: f64,
     /// System CPU time.
     pub system_s: f64,
+    /// The run time.
+    pub wallclock_s: f64,
+    /// All CPU time.
+    pub cpu_s: f64,
     /// The largest resident set of one process.
     pub maxrss_kib: u64,
     /// The peak memory of all processes together.
@@ -270,14 +292,10 @@ impl Entry {
     }
 
     /// Reads the line of any job, with or without its newline. `None` for other text.
-    pub fn parse(line: &str) -> Option<Entry> {
-        let fields: Vec<&str> = line.trim_end_matches('\n').split(':').collect();
-        if fields.len() < FIELDS || line.starts_with('#') {
-            return None;
-        }
-        // By their numbers in accounting(5).
-        let field = |number: usize| fields[number - 1];
-        let amount = |number: usize| field(number).parse::<f64>().unwrap_or(0.0);
+    pub fn parse(text: &str) -> Option<Entry> {
+        let line = Line::parse(text)?;
+        let field = |number: usize| line.field(number);
+        let amount = |number: usize| line.number(number);
         let (code, exit_status): (u32, i32) = (field(12).parse().ok()?, field(13).parse().ok()?);
         let category = Category::parse(field(40));
         let Category { ended_by: cause, fs, .. } = category;
@@ -289,12 +307,11 @@ impl Entry {
             limit: cause.filter(|_| !is_preempted).map(str::to_owned),
             is_preempted,
         };
-        let task = field(36).parse::<u64>().ok().filter(|task| *task > 0 || field(40).ends_with(FROM_ZERO));
         let is_signal = exit_status > 128 && !matches!(code, 0 | failed::EPILOG | failed::NO_STATUS);
         let account = [field(32), field(7)].into_iter().find(|name| !["NONE", NO_ACCOUNT].contains(name));
         let mut entry = Entry {
             job: JobId(field(6).parse().ok()?),
-            tasks: task.map(|task| Ranges::from_iter([task])),
+            tasks: line.task().map(|task| Ranges::from_iter([task])),
             name: field(5).to_owned(),
             owner: field(4).to_owned(),
             group: field(3).to_owned(),
@@ -312,6 +329,8 @@ impl Entry {
             signal: if is_signal { exit_status - 128 } else { 0 },
             user_s: amount(15),
             system_s: amount(16),
+            wallclock_s: amount(14),
+            cpu_s: amount(37),
             maxrss_kib: amount(17) as u64,
             peak_bytes: amount(43) as u64,
             fs,
@@ -321,7 +340,7 @@ impl Entry {
             slurm: None,
         };
         entry.gpus = category.gpus.or_else(|| entry.requested("gpu")).unwrap_or(0);
-        if let Some(mut details) = fields.get(FIELDS).and_then(|field| Details::parse(field)) {
+        if let Some(mut details) = Details::parse(field(FIELDS + 1)) {
             (entry.state, entry.is_final) = (details.state, details.is_final);
             (entry.name, entry.hosts) = (details.job.name.clone(), std::mem::take(&mut details.hosts));
             entry.tasks =

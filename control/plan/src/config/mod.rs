@@ -1,5 +1,6 @@
 //! The scheduler's settings and limits: meaning, unit, default, range.
 
+pub mod billing;
 pub mod elastic;
 pub mod gpus;
 pub mod hosts;
@@ -10,6 +11,7 @@ pub mod maintenance;
 pub mod networks;
 pub mod overrides;
 pub mod policy;
+mod projects;
 pub mod qos;
 pub mod queues;
 pub mod quota_sets;

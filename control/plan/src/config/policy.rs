@@ -1,10 +1,12 @@
 //! `config/scheduler.toml`: the order of jobs, limits per user, and mail.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use files::text_file::duration;
 use serde::Deserialize;
 
+use crate::config::billing::{Billing, BudgetPeriod};
 use crate::config::mail::MailConfig;
 use crate::config::quota_sets::QuotaSetEntry;
 
@@ -37,6 +39,17 @@ pub struct Policy {
     pub weight_priority: f64,
     /// The weight of the tickets in a job's rank.
     pub weight_ticket: f64,
+    /// The weight of a job's time of waiting in its rank.
+    pub weight_age: f64,
+    /// A job that has waited for this time has all of `weight_age`.
+    #[serde(deserialize_with = "duration::<1000, _>")]
+    pub max_age: Duration,
+    /// What the resources of a job count for fair share.
+    pub billing: Billing,
+    /// Replaces `billing` in the queues of these names.
+    pub queue_billing: BTreeMap<String, Billing>,
+    /// When the projects' budgets of GPU hours begin again.
+    pub budget_period: BudgetPeriod,
     /// Tickets that are divided by `fshare`.
     pub functional_tickets: u32,
     /// Tickets that are divided by `shares` and past usage.
@@ -77,8 +90,13 @@ impl Default for Policy {
             weight_qos: 1.0,
             weight_priority: 1.0,
             weight_ticket: 0.5,
+            weight_age: 0.05,
+            max_age: Duration::from_secs(7 * 86_400),
+            billing: Billing::default(),
+            queue_billing: BTreeMap::new(),
+            budget_period: BudgetPeriod::default(),
             functional_tickets: 0,
-            fair_share_tickets: 0,
+            fair_share_tickets: 10_000,
             half_life: Duration::from_secs(7 * 86_400),
             user_fshare: 100,
             user_shares: 100,
@@ -99,12 +117,34 @@ impl Policy {
         self.functional_tickets > 0 || self.fair_share_tickets > 0
     }
 
+    /// The weights of the resources in a queue.
+    pub fn billing_in(&self, queue: &str) -> &Billing {
+        self.queue_billing.get(queue).unwrap_or(&self.billing)
+    }
+
+    /// A key that the previous release does not know, if one is in use.
+    pub(super) fn new_key(&self) -> Option<&'static str> {
+        let stock = Policy::default();
+        let keys = [
+            ("login_shells", self.login_shells.is_some()),
+            ("weight_age", self.weight_age != stock.weight_age),
+            ("max_age", self.max_age != stock.max_age),
+            ("billing", self.billing != stock.billing),
+            ("queue_billing", !self.queue_billing.is_empty()),
+            ("budget_period", self.budget_period != stock.budget_period),
+        ];
+        keys.into_iter().find_map(|(key, is_used)| is_used.then_some(key))
+    }
+
     pub(super) fn check(&self) -> Result<(), String> {
-        for (key, weight) in [
+        let of_rank = [
             ("weight_priority", self.weight_priority),
             ("weight_ticket", self.weight_ticket),
             ("weight_qos", self.weight_qos),
-        ] {
+            ("weight_age", self.weight_age),
+        ];
+        let of_billing = self.queue_billing.values().chain([&self.billing]).flat_map(Billing::weights);
+        for (key, weight) in of_rank.into_iter().chain(of_billing) {
             if !(0.0..=1e6).contains(&weight) {
                 return Err(format!("{key} = {weight} is not between 0 and 1000000"));
             }

@@ -55,8 +55,12 @@ pub struct Project {
     /// Its name.
     pub name: String,
     pub(crate) fshare: u32,
-    /// Its weight in the fair-share policy.
+    /// Its weight in the fair-share policy. With 0, its users compete as if they were in its parent.
     pub shares: u32,
+    /// The project whose part of the fair share, and whose budget, it shares.
+    pub parent: Option<String>,
+    /// Its budget in each period, with the projects below it.
+    pub gpu_hours: Option<u32>,
     /// The access lists that may use it. Empty means all users.
     pub user_lists: Vec<String>,
     /// The access lists that may not use it.

@@ -7,26 +7,54 @@ use super::place::{Bounds, Part, Placement};
 use crate::allocation::MEMORY;
 use crate::config::qos::NORMAL;
 use crate::config::resources::Resource;
+use crate::limits::Amounts;
 use crate::request::BindingMode;
 use crate::{Allocation, Share};
+
+/// See [`Share::whole_slots`]. A job that uses fewer threads than a core has gets fewer slots.
+pub(super) fn whole_slots(cluster: &Cluster<'_>, need: &Need<'_>, instance: usize) -> u32 {
+    if !need.takes_all_slots() {
+        return 0;
+    }
+    let site = cluster.site_of(instance);
+    let threads =
+        need.request.cores.threads_per_core.filter(|_| site.host.hardware.topology.threads_per_core() > 1);
+    let by_threads = threads.map_or(u32::MAX, |threads| threads.saturating_mul(site.cores().len() as u32));
+    cluster.instances[instance].slots.min(site.slots).min(by_threads)
+}
+
+/// See [`Allocation::billing_milli`].
+fn billing_milli(cluster: &Cluster<'_>, shares: &[Share]) -> u64 {
+    let of_share = |share: &Share| {
+        let weights = cluster.world.settings.policy.billing_in(&share.queue);
+        weights.of(share.cpu_count().into(), share.memory_bytes(), share.gpu_count(), &share.gpu_kinds)
+    };
+    (shares.iter().map(of_share).sum::<f64>() * 1000.0).round() as u64
+}
 
 fn share(cluster: &Cluster<'_>, need: &Need<'_>, part: Part, is_first_host: bool) -> Share {
     let amounts = need.demands_on(cluster, part.instance).map(|demand| {
         let name = cluster.consumables[demand.consumable].name;
-        let with_extra_gpus = match name {
+        let with_extra = match name {
             Resource::GPU => part.gpus,
-            MEMORY => part.gpus.saturating_mul(need.bytes_per_gpu()),
+            MEMORY => part.gpus.saturating_mul(need.bytes_per_gpu()).max(part.memory),
             _ => 0,
         };
-        (name.to_owned(), demand.amount(part.slots, is_first_host).max(with_extra_gpus))
+        (name.to_owned(), demand.amount(part.slots, is_first_host).max(with_extra))
     });
     Share {
         host: cluster.site_of(part.instance).name.to_owned(),
         queue: cluster.queue_of(part.instance).name.clone(),
         slots: part.slots,
+        whole_slots: whole_slots(cluster, need, part.instance),
         consumed: amounts.filter(|(_, amount)| *amount > 0).collect(),
         ..Share::default()
     }
+}
+
+fn with_components(mut first: Allocation, placement: &Placement) -> Allocation {
+    placement.components.iter().for_each(|next| first.add_component(next));
+    first
 }
 
 impl Bounds<'_> {
@@ -37,6 +65,15 @@ impl Bounds<'_> {
         need: &Need<'_>,
         placement: &Placement,
     ) -> Allocation {
+        with_components(self.outline_of_first(cluster, need, placement), placement)
+    }
+
+    /// What the job would count against the limits.
+    pub(super) fn amounts(&self, cluster: &Cluster<'_>, need: &Need<'_>, placement: &Placement) -> Amounts {
+        cluster.world.amounts(&self.outline(cluster, need, placement), cluster.world.now_ms)
+    }
+
+    fn outline_of_first(&self, cluster: &Cluster<'_>, need: &Need<'_>, placement: &Placement) -> Allocation {
         // The first host has the script, and with it the limit of time.
         let queue = cluster.queue_of(placement.parts[0].instance);
         let checkpoint = need.request.checkpoint.as_ref();
@@ -53,6 +90,9 @@ impl Bounds<'_> {
                 .terms
                 .booking
                 .map(|place| cluster.world.settings.reservations[place].name.clone()),
+            user: Some(need.uid),
+            excludes_other_users: need.request.excludes_other_users,
+            ..Allocation::default()
         }
     }
 
@@ -63,7 +103,7 @@ impl Bounds<'_> {
         need: &Need<'_>,
         placement: &Placement,
     ) -> Option<Allocation> {
-        let mut allocation = self.outline(cluster, need, placement);
+        let mut allocation = self.outline_of_first(cluster, need, placement);
         let end_ms = end_ms(cluster.world.now_ms, need.choices[placement.choice].duration_s);
         let names_cores =
             need.request.cores.binding.as_ref().is_some_and(|binding| binding.mode == BindingMode::Pe);
@@ -74,6 +114,10 @@ impl Bounds<'_> {
                 let name = |number: &u32| Some(stock.site.gpus.get(*number as usize)?.name());
                 let names = units.gpus.iter().map(|number| name(number).filter(|name| !name.is_empty()));
                 share.gpu_names = names.collect::<Option<_>>().unwrap_or_default();
+                let known = units.gpus.iter().filter_map(|number| stock.site.gpus.get(*number as usize));
+                for gpu in known.filter(|gpu| !gpu.kind.is_empty()) {
+                    *share.gpu_kinds.entry(gpu.kind.clone()).or_default() += 1;
+                }
                 share.devices.insert(Resource::GPU.into(), units.gpus);
             }
             if names_cores {
@@ -84,6 +128,7 @@ impl Bounds<'_> {
             }
             share.cpus = units.cpus;
         }
-        Some(allocation)
+        allocation.billing_milli = Some(billing_milli(cluster, &allocation.shares));
+        Some(with_components(allocation, placement))
     }
 }

@@ -17,7 +17,7 @@ use crate::config::queues::{InitialState, QueueConfig};
 use crate::config::reservations::Booking;
 use crate::config::resources::{RESERVE_MEMORY, Resource, Value};
 use crate::config::thresholds::{LoadValue, Thresholds};
-use crate::hardware::{Gpu, cannot_confine, gpu_count, known_gpus};
+use crate::hardware::{Gpu, cannot_confine, failed_gpus, gpu_count, known_gpus};
 
 /// What keeps a queue instance from taking jobs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -95,6 +95,8 @@ pub(super) struct Site<'a> {
     pub gpu_count: Option<u64>,
     /// What is known about the first of them.
     pub gpus: &'a [Gpu],
+    /// The numbers of those that no job gets. Its capacity lacks them.
+    pub failed_gpus: Vec<u32>,
     cores: OnceCell<Vec<Core>>,
 }
 
@@ -229,8 +231,9 @@ impl<'a> Cluster<'a> {
         let memory = config.and_then(|config| config.memory.as_ref()?.amount());
         let memory = memory.map_or(host.memory_bytes, |memory| memory.min(host.memory_bytes));
         let gpu_count = gpu_count(config, &host.hardware, &settings.policy);
+        let failed_gpus = failed_gpus(config, &host.hardware, &settings.policy);
         let others = self.consumables[1..].iter().map(|consumable| match consumable.name {
-            Resource::GPU => gpu_count,
+            Resource::GPU => gpu_count.map(|count| count - failed_gpus.len() as u64),
             name => config?.resources.get(name)?.amount(),
         });
         let capacities = [Some(memory)].into_iter().chain(others).collect();
@@ -258,6 +261,7 @@ impl<'a> Cluster<'a> {
             windows,
             bookings: (0..settings.reservations.len()).filter(is_booked).collect(),
             gpu_count,
+            failed_gpus,
             gpus: &gpus[..gpu_count.unwrap_or(0).min(gpus.len() as u64) as usize],
             cores: OnceCell::new(),
         };
@@ -390,6 +394,12 @@ impl<'a> Cluster<'a> {
 
     pub fn site_of(&self, instance: usize) -> &Site<'a> {
         &self.sites[self.instances[instance].site]
+    }
+
+    /// The memory that the jobs in an instance can reserve together.
+    pub fn memory_of(&self, instance: usize) -> u64 {
+        let of_queue = self.instances[instance].capacities.first().copied().flatten();
+        self.site_of(instance).capacities[0].into_iter().chain(of_queue).min().unwrap_or(0)
     }
 
     /// The settings of an instance's queue on its host.

@@ -125,7 +125,10 @@ impl<'a> CpuChooser<'a> {
         let task = self.need.request.cpus_per_task();
         let threads = self.stock.site.host.hardware.topology.threads_per_core();
         let by_tasks = asked.tasks_per_core.map(|tasks| tasks.saturating_mul(task));
-        let per_core = asked.threads_per_core.into_iter().chain(by_tasks).min().map(|most| most.min(threads));
+        let slot_is_core =
+            (threads > 1 && self.stock.site.slots as usize <= self.stock.site.cores().len()).then_some(1);
+        let limits = [asked.threads_per_core, by_tasks, slot_is_core];
+        let per_core = limits.into_iter().flatten().min().map(|most| most.min(threads));
         // A task that may not share a core leaves the rest of its last one unused.
         let padded = match (asked.tasks_per_core, per_core) {
             (Some(1), Some(per_core)) => task.next_multiple_of(per_core),

@@ -5,6 +5,7 @@ use std::collections::BinaryHeap;
 
 use files::host_list;
 
+use super::allocate::whole_slots;
 use super::cluster::Cluster;
 use super::need::{Choice, Need};
 use super::place::{Bounds, Offer};
@@ -88,10 +89,10 @@ impl Division<'_> {
         let least_slots = u64::from(self.need.min);
         // The smaller of the parts that a host covers of the GPUs and of the slots.
         let cover = |offer: &Offer| (offer.gpus.min(total) * least_slots).min(u64::from(offer.slots) * total);
-        offers.sort_by_key(|offer| (offer.candidate.misses, offer.seq_no, Reverse(cover(offer))));
+        offers.sort_by_key(|offer| (offer.preference.wishes, Reverse(cover(offer))));
         let orders: [fn(&Offer) -> u64; 3] = [|_| 0, |offer| offer.gpus, |offer| offer.slots.into()];
         orders.into_iter().find_map(|size| {
-            offers.sort_by_key(|offer| Reverse(size(offer)));
+            offers.sort_by_key(|offer| (offer.preference.wishes.is_optional, Reverse(size(offer))));
             let leader = offers.iter().position(|offer| offer.candidate.may_lead)?;
             offers[..=leader].rotate_right(1);
             self.share_out(offers[..self.host_count(&offers)?].to_vec())
@@ -155,10 +156,10 @@ impl Division<'_> {
     }
 
     /// Checks shares against the quota sets and the cluster's GPUs, with the GPUs that they have beyond their demand. An
-    /// exclusive job gets as many of those as the limits leave.
+    /// exclusive job gets as many of those as the limits leave, and likewise the memory for all slots of its hosts.
     pub fn confirm(&self, mut shares: Vec<Offer>) -> Option<Vec<Offer>> {
         let Division { cluster, need, choice, bounds, .. } = *self;
-        let mut budget = Budget::new(cluster, &bounds.quota.counters, bounds.new, need, choice);
+        let mut budget = Budget::new(cluster, bounds.quota, bounds.new, need, choice);
         let mut in_cluster = self.extent.gpus;
         for (place, share) in shares.iter().enumerate() {
             let instance = share.candidate.instance;
@@ -168,6 +169,21 @@ impl Division<'_> {
             budget.take(instance, 0, share.slots, place == 0);
             in_cluster =
                 in_cluster.checked_sub(need.demanded_gpus(cluster, instance, share.slots, place == 0))?;
+        }
+        for share in &mut shares {
+            let instance = share.candidate.instance;
+            let wanted = match need.request.takes_all_memory() {
+                true => u64::MAX,
+                false if need.bytes_per_gpu() > 0 => 0,
+                false => need.memory_for(whole_slots(cluster, need, instance)),
+            };
+            let demanded = need.memory_for(share.slots);
+            let extra = wanted
+                .min(cluster.memory_of(instance))
+                .saturating_sub(demanded)
+                .min(budget.left_of(instance, 0));
+            budget.spend(instance, 0, extra);
+            share.memory = demanded + extra;
         }
         let Some(gpu) = cluster.gpu else { return Some(shares) };
         let bytes = need.bytes_per_gpu();

@@ -12,7 +12,7 @@ use super::{Pass, World};
 use crate::config::SLOTS_MAX;
 use crate::config::elastic::Elastic;
 use crate::config::queues::AllocationRule;
-use crate::qos_limits::about_limit;
+use crate::limits::about_limit;
 use crate::{Job, NewJob};
 
 /// Names shown for one obstacle or dependency.
@@ -128,7 +128,7 @@ pub fn verify(world: World<'_>, new: &NewJob, assume: Assume) -> Vec<String> {
     let cluster = Cluster::new(world).opened();
     obstacles(
         &cluster,
-        &Bounds { load: &Load::idle(&cluster), reservations: &[], quota: &Quota::new(world.settings), new },
+        &Bounds { load: &Load::idle(&cluster), reservations: &[], quota: &Quota::new(world), new },
     )
 }
 
@@ -176,7 +176,7 @@ fn obstacles(cluster: &Cluster<'_>, bounds: &Bounds<'_>) -> Vec<String> {
         }
         let (least, mut offered) = (least_per_host(&need, choice), 0);
         let (mut budget, mut tightest) =
-            (Budget::new(cluster, &bounds.quota.counters, bounds.new, &need, choice), None);
+            (Budget::new(cluster, bounds.quota, bounds.new, &need, choice), None);
         let usable = |instance: usize| {
             let end_ms = end_ms(cluster.world.now_ms, choice.duration_s);
             let stock = bounds.stock(cluster, cluster.instances[instance].site, end_ms);

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use super::cluster::{Cluster, Instance};
-use super::units::{Owners, Units};
+use super::units::{Occupant, Owners, Units};
 use crate::Allocation;
 
 /// The end of a run without a time limit.
@@ -21,6 +21,7 @@ pub(super) struct Holding {
     pub since_ms: i64,
     pub end_ms: i64,
     exclusive: bool,
+    occupant: Occupant,
     claims: Vec<Claim>,
 }
 
@@ -54,7 +55,9 @@ impl Holding {
         });
         // A run that is over its limit is about to end.
         let end_ms = end_ms(since_ms, allocation.duration_s).max(cluster.world.now_ms);
-        Holding { since_ms, end_ms, exclusive: allocation.exclusive, claims: claims.collect() }
+        let occupant =
+            Occupant { user: allocation.user, excludes_other_users: allocation.excludes_other_users };
+        Holding { since_ms, end_ms, exclusive: allocation.exclusive, occupant, claims: claims.collect() }
     }
 
     pub fn sites(&self) -> impl Iterator<Item = usize> {
@@ -130,9 +133,10 @@ impl Load {
                 occupancy.slots += sign * i64::from(claim.slots);
                 occupancy.exclusive_runs += sign * i64::from(holding.exclusive);
             }
-            if let Some(site) = claim.site.filter(|_| !claim.units.is_empty()) {
+            if let Some(site) = claim.site {
                 let owners = Rc::make_mut(&mut self.owners[site]);
                 owners.count(&claim.units, sign as i32);
+                owners.count_occupant(holding.occupant, sign as i32);
                 if claim.yields {
                     owners.count_yielding(&claim.units, sign as i32);
                 }
@@ -209,6 +213,11 @@ impl Load {
         }
         let cpus = u32::try_from(i64::from(site.cpu_count()) - self.owners[instance.site].owned_cpus);
         Ok(free.min(cpus.ok().filter(|cpus| *cpus > 0).ok_or("all its CPUs are in use")?))
+    }
+
+    /// The slots of a host that nothing uses, not even a job that would be suspended.
+    pub fn idle_slots(&self, cluster: &Cluster<'_>, site: usize) -> i64 {
+        i64::from(cluster.sites[site].slots) - self.sites[site].slots
     }
 
     pub fn owners(&self, site: usize) -> &Owners {

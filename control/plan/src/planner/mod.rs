@@ -12,14 +12,17 @@
 mod ahead;
 mod allocate;
 mod cluster;
+mod components;
 mod cpus;
 mod divide;
 pub mod explain;
+pub mod fair_share;
 mod load;
 mod need;
 mod order;
 mod place;
 mod preempt;
+mod preference;
 mod quota;
 mod quota_sets;
 mod reserve;
@@ -28,6 +31,7 @@ mod suspend;
 mod terms;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
+mod tickets;
 mod units;
 mod vms;
 mod waiting;
@@ -35,7 +39,11 @@ mod waiting;
 #[cfg(test)]
 mod cores_and_gpus;
 #[cfg(test)]
+mod department;
+#[cfg(test)]
 mod ownership;
+#[cfg(test)]
+mod packing;
 #[cfg(test)]
 mod policies;
 #[cfg(test)]
@@ -51,18 +59,20 @@ pub use ahead::{ahead, recall_all, recalls};
 pub use cluster::{InstanceView, instances};
 pub use explain::{Assume, explain, verify};
 pub use need::{duration_s, takes};
-pub use order::{Rank, ranks};
-pub use quota_sets::{Counter, Counters};
+pub use order::ranks;
+pub use quota::spent_gpu_ms;
+pub use quota_sets::{Counter, counters};
 pub use suitability::{hosts_offering, instances_offering};
 pub use suspend::interventions;
+pub use tickets::Rank;
 pub use vms::{Applicant, Fitness, Tenant, place_vm};
 pub use waiting::{Waiting, why_waiting};
 
 use crate::config::DISPATCH_MAX;
 use crate::config::resources::Resource;
 use crate::config::settings::{Member, Settings};
-use crate::qos_limits::Amounts;
-pub use crate::qos_limits::qos_limit;
+use crate::limits::Amounts;
+pub use crate::limits::qos_limit;
 use crate::{Allocation, Delivery, Job, JobId, NewJob, Queue, Ranges, Record, Request, RunKey};
 use cluster::Cluster;
 use load::{Holding, Load};
@@ -141,12 +151,20 @@ impl<'a> World<'a> {
         runs.chain(self.vms.iter().map(|vm| (&vm.allocation, vm.since_ms)))
     }
 
-    /// What an allocation counts against the limits of its QOS.
-    fn amounts(&self, allocation: &Allocation) -> Amounts {
-        Amounts::of(allocation, |host| {
-            let fixed = self.settings.host(host).and_then(|config| config.slots);
-            fixed.or(self.hosts.get(host).map(|host| host.slots)).unwrap_or(0)
-        })
+    /// What a run that begins at `since_ms` counts against the limits.
+    fn amounts(&self, allocation: &Allocation, since_ms: i64) -> Amounts {
+        let mut all = Amounts { jobs: 1, ..Amounts::default() };
+        for share in &allocation.shares {
+            let mut own = Amounts::of_share(share);
+            if allocation.exclusive {
+                let fixed = self.settings.host(&share.host).and_then(|config| config.slots);
+                let slots = fixed.or(self.hosts.get(&share.host).map(|host| host.slots));
+                own.cpus = own.cpus.max(slots.unwrap_or(0).into());
+            }
+            all.add(&own);
+        }
+        let elapsed_s = self.now_ms.saturating_sub(since_ms).max(0).unsigned_abs() / 1000;
+        all.lasting(allocation.duration_s.unwrap_or(elapsed_s))
     }
 
     fn member(&self, new: &'a NewJob) -> Member<'a> {
@@ -233,11 +251,12 @@ impl<'a> Pass<'a> {
     /// A pass as if some runs had ended. It preempts nothing.
     fn without(cluster: &'a Cluster<'a>, ended: BTreeSet<RunKey>) -> Pass<'a> {
         let world = cluster.world;
-        let (mut holdings, mut quota, mut devices) =
-            (Vec::new(), Quota::new(world.settings), BTreeSet::new());
+        let mut holdings = Vec::new();
+        let mut quota = Quota::new(world);
+        let mut devices = BTreeSet::new();
         for job in world.queue.running() {
             let runs = job.runs_among(None).filter(|(key, _)| !ended.contains(key));
-            runs.for_each(|(_, run)| quota.add(world, &job.new, &run.allocation));
+            runs.for_each(|(_, run)| quota.add(&job.new, &run.allocation, run.since_ms));
         }
         for (allocation, since_ms) in world.allocations_without(ended) {
             holdings.push(Holding::new(cluster, allocation, since_ms));
@@ -291,13 +310,13 @@ impl<'a> Pass<'a> {
                 continue;
             };
             match self.start_or_reserve(job, index) {
-                Some(slots) => {
+                Some(billing) => {
                     self.startable.extend(fresh.map(|fresh| (job.new.id, fresh)));
                     self.startable.entry(job.new.id).and_modify(|startable| {
                         startable.tasks.remove(index);
                         startable.allowance -= 1;
                     });
-                    order.charge(slots);
+                    order.charge(billing);
                     is_open = self.has_free_slot();
                 }
                 None => order.skip_examined_job(),
@@ -314,30 +333,30 @@ impl<'a> Pass<'a> {
         Bounds { load: &self.load, reservations: &self.reservations, quota: &self.quota, new }
     }
 
-    /// Returns the slots of the task if it starts, or if preemption makes room for it.
-    fn start_or_reserve(&mut self, job: &'a Job, index: u64) -> Option<u32> {
+    /// Returns the billing of the task if it starts, or if preemption makes room for it.
+    fn start_or_reserve(&mut self, job: &'a Job, index: u64) -> Option<f64> {
         let category = Category::of(&job.new);
         let need = match self.needs.get_mut(&category) {
             Some(known) => known.take()?,
             None => Need::new(self.cluster, &job.new, &mut self.candidates),
         };
         let placement = place::place(self.cluster, &need, &self.bounds(&job.new));
-        let slots = match placement.and_then(|placement| self.allocation(&job.new, &need, &placement)) {
+        let billing = match placement.and_then(|placement| self.allocation(&job.new, &need, &placement)) {
             Some(allocation) => Some(self.start(job, index, allocation)),
             None => self.preempt(job, &need),
         };
-        if slots.is_none() {
+        if billing.is_none() {
             self.reserve(job, &need);
         }
-        self.needs.insert(category, slots.and(Some(need)));
-        slots
+        self.needs.insert(category, billing.and(Some(need)));
+        billing
     }
 
     /// The allocation for a start. Each share gets the lowest free numbers of its numbered consumables other than GPUs.
     fn allocation(&mut self, new: &NewJob, need: &Need<'_>, placement: &Placement) -> Option<Allocation> {
         let mut allocation = self.bounds(new).allocate(self.cluster, need, placement)?;
-        for (share, part) in allocation.shares.iter_mut().zip(&placement.parts) {
-            let site = self.cluster.site_of(part.instance);
+        for share in &mut allocation.shares {
+            let site = &self.cluster.sites[self.cluster.locate(&share.host, &share.queue).0?];
             for (consumable, capacity) in self.cluster.consumables.iter().zip(&site.capacities) {
                 if consumable.is_numbered && capacity.is_some() && consumable.name != Resource::GPU {
                     let count = share.consumed.get(consumable.name).copied().unwrap_or(0) as usize;
@@ -350,7 +369,7 @@ impl<'a> Pass<'a> {
         Some(allocation)
     }
 
-    fn start(&mut self, job: &Job, index: u64, allocation: Allocation) -> u32 {
+    fn start(&mut self, job: &Job, index: u64, allocation: Allocation) -> f64 {
         let at_ms = self.cluster.world.now_ms;
         let holding = Holding::new(self.cluster, &allocation, at_ms);
         self.load.add(&holding);
@@ -361,11 +380,12 @@ impl<'a> Pass<'a> {
             reservation.note_start(&holding);
         }
         self.holdings.push(holding);
-        self.quota.add(self.cluster.world, &job.new, &allocation);
+        self.quota.add(&job.new, &allocation, at_ms);
         let task = job.new.tasks().task(index);
         let key = RunKey { job: job.new.id, task, run: job.attempts.get(&task).map_or(1, |last| last + 1) };
-        let (host, slots) = (allocation.shares[0].host.clone(), allocation.slots());
+        let host = allocation.shares[0].host.clone();
+        let billing = allocation.billing();
         self.records.push(Record::Dispatched { key, host, allocation, at_ms, delivery: Delivery::Offered });
-        slots
+        billing
     }
 }

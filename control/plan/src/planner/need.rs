@@ -150,6 +150,12 @@ pub(super) struct Need<'a> {
     /// What the host's kernel must report as available.
     pub available_memory: Demand,
     pub choices: Vec<Choice<'a>>,
+    /// The uid of its job.
+    pub uid: u32,
+    /// It is a job of Slurm's commands.
+    pub is_slurm: bool,
+    /// The needs of the further components of a heterogeneous job.
+    pub components: Vec<Need<'a>>,
 }
 
 impl<'a> Need<'a> {
@@ -166,9 +172,10 @@ impl<'a> Need<'a> {
     ) -> Need<'a> {
         match Terms::of(cluster.world, new, cluster.is_opened) {
             Ok(terms) => Need::under(terms, cluster, new, known, excluded),
-            Err(barrier) => {
-                Need { barrier: Some(barrier), ..Need::with(Terms::plain(), cluster, new, Vec::new()) }
-            }
+            Err(barrier) => Need {
+                barrier: Some(barrier),
+                ..Need::with(Terms::plain(), cluster, new, &new.request, Vec::new())
+            },
         }
     }
 
@@ -180,7 +187,20 @@ impl<'a> Need<'a> {
         known: &mut KnownCandidates<'a>,
         excluded: &mut impl FnMut(usize, Option<usize>, Obstacle<'a>),
     ) -> Need<'a> {
-        let (request, settings) = (&*new.request, cluster.world.settings);
+        let mut of = |request: &'a Request| Need::of_component(terms, cluster, new, request, known, excluded);
+        let first = of(&new.request);
+        Need { components: new.request.components.iter().map(of).collect(), ..first }
+    }
+
+    fn of_component(
+        terms: Terms<'a>,
+        cluster: &Cluster<'a>,
+        new: &'a NewJob,
+        request: &'a Request,
+        known: &mut KnownCandidates<'a>,
+        excluded: &mut impl FnMut(usize, Option<usize>, Obstacle<'a>),
+    ) -> Need<'a> {
+        let settings = cluster.world.settings;
         let mut choices = Vec::new();
         let closed_to = |site: &usize| {
             let access = cluster.sites[*site].config?.access();
@@ -245,11 +265,16 @@ impl<'a> Need<'a> {
                 });
             }
         }
-        Need::with(terms, cluster, new, choices)
+        Need::with(terms, cluster, new, request, choices)
     }
 
-    fn with(terms: Terms<'a>, cluster: &Cluster<'a>, new: &'a NewJob, choices: Vec<Choice<'a>>) -> Need<'a> {
-        let request = &*new.request;
+    fn with(
+        terms: Terms<'a>,
+        cluster: &Cluster<'a>,
+        new: &NewJob,
+        request: &'a Request,
+        choices: Vec<Choice<'a>>,
+    ) -> Need<'a> {
         let (min, max) = request.slots();
         let asked = request.gpus.as_ref().filter(|_| cluster.gpu.is_some());
         let total = asked.and_then(|asked| asked.total).map(u64::from);
@@ -272,6 +297,9 @@ impl<'a> Need<'a> {
             demands: demands(cluster, request, takes_all_gpus),
             available_memory: Demand::of_memory(request, &["mem_free", "virtual_free"]),
             choices,
+            uid: new.uid,
+            is_slurm: new.slurm.is_some(),
+            components: Vec::new(),
         }
     }
 
@@ -286,6 +314,24 @@ impl<'a> Need<'a> {
     /// 0 if its memory does not depend on its GPUs.
     pub fn bytes_per_gpu(&self) -> u64 {
         self.request.gpus.as_ref().and_then(|gpus| gpus.bytes_per_gpu).unwrap_or(0)
+    }
+
+    /// Whether it may use all slots of its hosts, as with Slurm's `--exclusive`.
+    pub fn takes_all_slots(&self) -> bool {
+        self.exclusive && self.is_slurm
+    }
+
+    /// The memory that it reserves with so many slots on a host.
+    pub fn memory_for(&self, slots: u32) -> u64 {
+        self.demands
+            .iter()
+            .find(|demand| demand.consumable == 0)
+            .map_or(0, |demand| demand.amount(slots, true))
+    }
+
+    /// Whether it asks for GPUs.
+    pub fn has_gpus(&self) -> bool {
+        self.request.least_gpus_per_host() > 0
     }
 
     /// Whether a host can give it more GPUs than its demand.
@@ -348,6 +394,9 @@ fn demands(cluster: &Cluster<'_>, request: &Request, takes_all_gpus: bool) -> Ve
     if let Some((gpus, bytes)) = gpus.zip(request.gpus.as_ref().and_then(|asked| asked.bytes_per_gpu)) {
         let per_slot = gpus.per_slot.saturating_mul(bytes);
         memory = Demand { consumable: 0, per_slot, per_host: gpus.per_host.saturating_mul(bytes), ..gpus };
+    }
+    if request.takes_all_memory() {
+        memory.per_host = 1;
     }
     if request.image().is_some() && memory.amount(1, true) == 0 {
         memory.per_host = DEFAULT_MEMORY.bytes();

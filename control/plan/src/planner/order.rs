@@ -1,187 +1,12 @@
-//! The order in which waiting jobs get their turn.
-//!
-//! `priority = weight_priority * (p + 1024) / 2048 + weight_ticket * tickets / most tickets + weight_qos * q / highest q`
-//!
-//! Each user and each project with jobs gets a part of the functional and of the fair-share tickets. A job gets its
-//! user's and its project's parts, each divided by `2 * slots in use + 1`. This is the Sainte-Laguë method, which rounds
-//! each part to the nearest slot. Every start lowers the priority of the same user's next job, so the pass has to work
-//! out the order as it goes.
+//! The order in which waiting jobs get their turn. `docs/admin/policies.md` has the formula of a job's priority.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 use std::iter::Peekable;
 
 use super::World;
-use crate::allocation::Spent;
-use crate::{Job, JobId, NewJob};
-
-/// Fair share gives an account at most this many times its long-term part, however little it has used.
-const COMPENSATION_MAX: f64 = 5.0;
-
-/// A job's priority and what it is made of.
-#[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct Rank {
-    /// The value by which waiting jobs are ordered, highest first.
-    pub priority: f64,
-    /// Its tickets as a part of the most that a job has.
-    pub normalized: f64,
-    /// Its tickets from the functional policy.
-    pub functional: f64,
-    /// Its tickets from the fair-share policy.
-    pub fair_share: f64,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Account<'a> {
-    User(u32),
-    Project(&'a str),
-}
-
-fn accounts(new: &NewJob) -> impl Iterator<Item = Account<'_>> {
-    [Account::User(new.uid)].into_iter().chain(new.request.project.as_deref().map(Account::Project))
-}
-
-/// An account that has jobs.
-#[derive(Debug, Clone, Copy, Default)]
-struct Standing {
-    fshare: f64,
-    shares: f64,
-    /// Past and present usage in slot-milliseconds.
-    usage: f64,
-    last_served_ms: i64,
-    slots: u32,
-    functional: f64,
-    fair_share: f64,
-}
-
-/// The tickets of all accounts.
-struct Tickets<'a> {
-    world: World<'a>,
-    standings: BTreeMap<Account<'a>, Standing>,
-    most: f64,
-    /// The highest priority of a QOS.
-    highest_qos: u32,
-}
-
-impl<'a> Tickets<'a> {
-    fn new(world: World<'a>) -> Tickets<'a> {
-        let highest_qos = world.settings.qos.values().map(|qos| qos.priority).max().unwrap_or(0);
-        let mut tickets = Tickets { world, standings: BTreeMap::new(), most: 0.0, highest_qos };
-        if !world.settings.policy.has_tickets() {
-            return tickets;
-        }
-        let firsts =
-            world.queue.pending().values().filter_map(|turns| world.queue.jobs.get(&turns.first()?.1));
-        let active: Vec<&Job> = firsts.chain(world.queue.reserved()).chain(world.queue.running()).collect();
-        for job in &active {
-            for account in accounts(&job.new) {
-                tickets.standings.entry(account).or_insert_with(|| standing(world, account, &job.new.owner));
-            }
-        }
-        for job in world.queue.running() {
-            for run in job.runs.values() {
-                tickets.charge(&job.new, run.allocation.slots(), world.now_ms.saturating_sub(run.since_ms));
-            }
-        }
-        tickets.divide();
-        let sums =
-            active.iter().map(|job| tickets.of(&job.new)).map(|(functional, share)| functional + share);
-        tickets.most = sums.fold(0.0, f64::max);
-        tickets
-    }
-
-    fn charge(&mut self, new: &'a NewJob, slots: u32, elapsed_ms: i64) {
-        for account in accounts(new) {
-            if let Some(standing) = self.standings.get_mut(&account) {
-                standing.slots += slots;
-                standing.usage += f64::from(slots) * elapsed_ms.max(0) as f64;
-            }
-        }
-    }
-
-    /// Users get one half of each pool and projects the other. Without a project that has shares, users get all.
-    fn divide(&mut self) {
-        let policy = &self.world.settings.policy;
-        let (mut users, mut projects) = (Vec::new(), Vec::new());
-        for (account, standing) in &mut self.standings {
-            if matches!(account, Account::User(_)) { &mut users } else { &mut projects }.push(standing);
-        }
-        let pool =
-            |tickets: u32, has_projects: bool| f64::from(tickets) / if has_projects { 2.0 } else { 1.0 };
-        let functional = pool(policy.functional_tickets, projects.iter().any(|project| project.fshare > 0.0));
-        let fair_share = pool(policy.fair_share_tickets, projects.iter().any(|project| project.shares > 0.0));
-        for mut peers in [users, projects] {
-            let by_fshare = parts(peers.iter().map(|peer| peer.fshare));
-            let long_term = parts(peers.iter().map(|peer| peer.shares));
-            let short_term = parts(peers.iter().map(|peer| peer.shares * peer.shares / peer.usage.max(1.0)));
-            let capped = parts(
-                short_term.iter().zip(&long_term).map(|(short, long)| short.min(COMPENSATION_MAX * long)),
-            );
-            for (index, peer) in peers.iter_mut().enumerate() {
-                (peer.functional, peer.fair_share) =
-                    (functional * by_fshare[index], fair_share * capped[index]);
-            }
-        }
-    }
-
-    /// The functional and the fair-share tickets of the next job to start.
-    fn of(&self, new: &NewJob) -> (f64, f64) {
-        accounts(new).filter_map(|account| self.standings.get(&account)).fold((0.0, 0.0), |sum, standing| {
-            let divisor = 2.0 * f64::from(standing.slots) + 1.0;
-            (sum.0 + standing.functional / divisor, sum.1 + standing.fair_share / divisor)
-        })
-    }
-
-    fn rank(&self, job: &Job) -> Rank {
-        let (policy, (functional, fair_share)) = (&self.world.settings.policy, self.of(&job.new));
-        let normalized = match self.most {
-            0.0 => 0.0,
-            _ if job.reserved => 1.0,
-            most => (functional + fair_share) / most,
-        };
-        let own = f64::from(job.new.priority + 1024) / 2048.0;
-        let qos = match self.highest_qos {
-            0 => 0.0,
-            highest => f64::from(self.world.settings.qos_of(&job.new).priority) / f64::from(highest),
-        };
-        let priority =
-            policy.weight_priority * own + policy.weight_ticket * normalized + policy.weight_qos * qos;
-        Rank { priority, normalized, functional, fair_share }
-    }
-}
-
-fn standing(world: World<'_>, account: Account<'_>, owner: &str) -> Standing {
-    let (settings, history) = (world.settings, &world.queue.history);
-    let (fshare, shares, spent) = match account {
-        Account::User(uid) => {
-            let own = settings.users.get(owner);
-            let fshare = own.and_then(|own| own.fshare).unwrap_or(settings.policy.user_fshare);
-            (
-                fshare,
-                own.and_then(|own| own.shares).unwrap_or(settings.policy.user_shares),
-                history.users.get(&uid),
-            )
-        }
-        Account::Project(name) => {
-            let (fshare, shares) = settings.projects.get(name).map_or((0, 0), |own| (own.fshare, own.shares));
-            (fshare, shares, history.projects.get(name))
-        }
-    };
-    let spent: Spent = spent.copied().unwrap_or_default();
-    Standing {
-        fshare: fshare.into(),
-        shares: shares.into(),
-        usage: spent.at(world.now_ms, settings.policy.half_life.as_secs()),
-        last_served_ms: spent.at_ms,
-        ..Standing::default()
-    }
-}
-
-/// Each weight as a part of their sum.
-fn parts(weights: impl Iterator<Item = f64> + Clone) -> Vec<f64> {
-    let sum: f64 = weights.clone().sum();
-    weights.map(|weight| if sum > 0.0 { weight / sum } else { 0.0 }).collect()
-}
+use super::tickets::{Rank, Tickets};
+use crate::{Job, JobId};
 
 /// Orders the holders by their next jobs. The largest goes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -235,12 +60,12 @@ impl<'a> Order<'a> {
 
     fn key(&mut self, holder: usize) -> Option<Key> {
         let job = *self.holders[holder].jobs.peek()?;
-        let standing = self.tickets.standings.get(&Account::User(job.new.uid));
+
         Some(Key {
             has_preempted: job.preemptions > 0,
             priority: self.tickets.rank(job).priority.to_bits(),
             reserved: job.reserved,
-            last_served_ms: Reverse(standing.map_or(0, |standing| standing.last_served_ms)),
+            last_served_ms: Reverse(self.tickets.last_served_ms(&job.new)),
             job: Reverse(job.new.id),
             holder,
         })
@@ -263,9 +88,16 @@ impl<'a> Order<'a> {
     }
 
     /// A task of the job has started. The job keeps its place.
-    pub fn charge(&mut self, slots: u32) {
+    pub fn charge(&mut self, billing: f64) {
         if let Some(job) = self.current.and_then(|holder| self.holders[holder].jobs.peek()) {
-            self.tickets.charge(&job.new, slots, 0);
+            self.tickets.charge(&job.new, billing);
+        }
+    }
+
+    /// The same for a start that is only assumed.
+    pub fn charge_least(&mut self) {
+        if let Some(job) = self.current.and_then(|holder| self.holders[holder].jobs.peek()) {
+            self.tickets.charge_least(&job.new);
         }
     }
 
@@ -301,7 +133,7 @@ pub fn ranks(world: World<'_>) -> BTreeMap<JobId, Rank> {
         world.queue.running().map(|job| (job.new.id, order.tickets.rank(job))).collect();
     while let Some(job) = order.next() {
         ranks.insert(job.new.id, order.tickets.rank(job));
-        order.charge(job.new.request.slots().0);
+        order.charge_least();
         order.skip_job();
     }
     ranks

@@ -5,16 +5,19 @@ use std::cmp::Reverse;
 use files::host_list;
 
 use super::cluster::{Closure, Cluster};
+use super::components;
 use super::divide::{self, Division, Extent};
 use super::load::{Load, end_ms};
 use super::need::{Candidate, Choice, Need, Obstacle, duration_s};
+use super::preference::Preference;
 use super::quota::Quota;
 use super::quota_sets::Budget;
 use super::reserve::Reservation;
-use super::units::{Owners, Stock};
-use crate::NewJob;
+use super::units::{Occupant, Owners, Stock};
+use crate::allocation::MEMORY;
 use crate::config::queues::AllocationRule;
-use crate::qos_limits::{Allowance, Amounts, has_limits};
+use crate::limits::{Allowance, Amounts};
+use crate::{Allocation, NewJob};
 
 /// What a job has to fit into.
 #[derive(Clone, Copy)]
@@ -31,6 +34,8 @@ pub(super) struct Placement {
     pub choice: usize,
     /// There is at least one.
     pub parts: Vec<Part>,
+    /// What the further components of a heterogeneous job get.
+    pub components: Vec<Allocation>,
 }
 
 /// What a job gets in one instance.
@@ -40,6 +45,8 @@ pub(super) struct Part {
     pub slots: u32,
     /// It gets its demand of GPUs if that is more.
     pub gpus: u64,
+    /// It gets its demand of memory if that is more.
+    pub memory: u64,
 }
 
 impl<'a> Bounds<'a> {
@@ -59,12 +66,12 @@ impl<'a> Bounds<'a> {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Offer {
     pub candidate: Candidate,
-    pub seq_no: u32,
+    pub preference: Preference,
     pub slots: u32,
     /// Only for a job that [has extra GPUs](Need::has_extra_gpus).
     pub gpus: u64,
-    /// The slots of its host that nothing uses, not even a job that would be suspended.
-    idle: i64,
+    /// See [`Part::memory`].
+    pub memory: u64,
 }
 
 fn left_in(cluster: &Cluster<'_>, load: &Load, instance: usize, consumable: usize) -> u64 {
@@ -136,6 +143,13 @@ pub(super) fn room<'a>(
     if need.exclusive && !load.is_host_empty(&cluster.instances[instance]) {
         return Err(Obstacle::Plain("other jobs run on the host"));
     }
+    let occupant = Occupant { user: Some(need.uid), excludes_other_users: need.request.excludes_other_users };
+    if !load.owners(site).admits(occupant) {
+        return Err(Obstacle::Plain("the job cannot share the host with another user's"));
+    }
+    if need.request.takes_all_memory() && left_in(cluster, load, instance, 0) < cluster.memory_of(instance) {
+        return Err(Obstacle::Short(MEMORY));
+    }
     for demand in need.demands_on(cluster, instance) {
         let left = left_in(cluster, load, instance, demand.consumable);
         let name = cluster.consumables[demand.consumable].name;
@@ -173,43 +187,40 @@ pub(super) fn least_per_host(need: &Need<'_>, choice: &Choice<'_>) -> u32 {
     }
 }
 
-/// The best place for a job: most soft requests met, then the lowest `seq_no`, then a queue that yields to none, then
-/// most slots, then the emptiest host.
+/// The best place for a job, by its [`Preference`].
 pub(super) fn place(cluster: &Cluster<'_>, need: &Need<'_>, bounds: &Bounds<'_>) -> Option<Placement> {
-    let allowance = allowance(need, bounds);
+    let allowance = bounds.quota.allowance(need.terms.qos, bounds.new);
     if allowance.exceeded(|| Amounts::least(need.request)).is_some() {
         return None;
     }
-    place_within(cluster, need, bounds, &allowance)
+    let placement = place_within(cluster, need, bounds, &allowance)?;
+    let placement = components::complete(cluster, need, bounds, placement)?;
+    allowance.exceeded(|| bounds.amounts(cluster, need, &placement)).is_none().then_some(placement)
 }
 
-fn allowance<'a>(need: &Need<'_>, bounds: &Bounds<'a>) -> Allowance<'a> {
-    let qos = need.terms.qos;
-    if has_limits(qos) {
-        bounds.quota.qos.allowance(bounds.quota.settings, qos, bounds.new)
-    } else {
-        Allowance::default()
-    }
-}
-
-/// The limit of its QOS that keeps a job from starting, in Slurm's word.
+/// The limit of its QOS or the budget that keeps a job from starting, in Slurm's word.
 pub(super) fn qos_obstacle(
     cluster: &Cluster<'_>,
     need: &Need<'_>,
     bounds: &Bounds<'_>,
 ) -> Option<&'static str> {
-    let allowance = has_limits(need.terms.qos).then(|| allowance(need, bounds))?;
+    let allowance = Some(bounds.quota.allowance(need.terms.qos, bounds.new))
+        .filter(|allowance| !allowance.is_unlimited())?;
     allowance.exceeded(|| Amounts::least(need.request)).or_else(|| {
         let unlimited = place_within(cluster, need, bounds, &Allowance::default())?;
-        let reason = allowance.exceeded(|| cluster.world.amounts(&bounds.outline(cluster, need, &unlimited)));
+        let reason = allowance.exceeded(|| bounds.amounts(cluster, need, &unlimited));
         reason.filter(|_| place(cluster, need, bounds).is_none())
     })
 }
 
 fn placement(choice: usize, shares: &[Offer]) -> Placement {
-    let part =
-        |offer: &Offer| Part { instance: offer.candidate.instance, slots: offer.slots, gpus: offer.gpus };
-    Placement { choice, parts: shares.iter().map(part).collect() }
+    let part = |offer: &Offer| Part {
+        instance: offer.candidate.instance,
+        slots: offer.slots,
+        gpus: offer.gpus,
+        memory: offer.memory,
+    };
+    Placement { choice, parts: shares.iter().map(part).collect(), components: Vec::new() }
 }
 
 fn place_within(
@@ -220,20 +231,18 @@ fn place_within(
 ) -> Option<Placement> {
     let placed = need.choices.iter().enumerate().filter_map(|(index, choice)| {
         let shares = place_in(cluster, need, choice, bounds, allowance)?;
-        let amounts = || cluster.world.amounts(&bounds.outline(cluster, need, &placement(index, &shares)));
-        if allowance.exceeded(amounts).is_some() {
+        let required = shares.iter().filter(|offer| !offer.preference.wishes.is_optional).count();
+        let amounts = || bounds.amounts(cluster, need, &placement(index, &shares));
+        if required < need.request.required_hosts.len() || allowance.exceeded(amounts).is_some() {
             return None;
         }
         if need.depends_on_topology() {
             bounds.allocate(cluster, need, &placement(index, &shares))?;
         }
-        let (first, total) = (shares.first()?, shares.iter().map(|offer| offer.slots).sum::<u32>());
+        let first = shares.first()?;
+        let total: u32 = shares.iter().map(|offer| offer.slots).sum();
         let yields = !cluster.instances[first.candidate.instance].above.is_empty();
-        Some((
-            (first.candidate.misses, first.seq_no, yields, Reverse(total), Reverse(first.idle)),
-            index,
-            shares,
-        ))
+        Some(((first.preference.wishes, yields, Reverse(total), first.preference), index, shares))
     });
     let (_, choice, mut shares) = placed.min_by_key(|(rank, ..)| *rank)?;
     if bounds.new.slurm.is_some() && shares.len() > 1 {
@@ -254,7 +263,7 @@ fn by_name(
     let total = |shares: &[Offer]| shares.iter().map(|offer| offer.slots).sum::<u32>();
     let mut sorted = shares.to_vec();
     sorted.sort_by_key(|offer| host_list::sort_key(cluster.site_of(offer.candidate.instance).name));
-    let mut budget = Budget::new(cluster, &bounds.quota.counters, bounds.new, need, choice);
+    let mut budget = Budget::new(cluster, bounds.quota, bounds.new, need, choice);
     let unit = least_per_host(need, choice);
     let sorted = spread(AllocationRule::FillUp, sorted, unit, total(shares), &mut budget);
     (total(&sorted) == total(shares) && sorted.first()?.candidate.may_lead).then_some(sorted)
@@ -318,21 +327,17 @@ fn place_in(
                 gpus = stock.free_gpus(kind, most).unwrap_or(most);
             }
         }
-        let busy: i64 = site.instances.iter().map(|instance| i64::from(bounds.load.used(*instance))).sum();
-        Some(Offer {
-            candidate: *candidate,
-            seq_no: cluster.queue_of(candidate.instance).seq_no,
-            slots,
-            gpus,
-            idle: i64::from(site.slots) - busy,
-        })
+        let preference = Preference::of(cluster, need, choice, bounds.load, *candidate, slots);
+        Some(Offer { candidate: *candidate, preference, slots, gpus, memory: 0 })
     });
-    let preference =
-        |offer: &Offer| (offer.candidate.misses, offer.seq_no, Reverse(offer.slots), Reverse(offer.idle));
-    let mut budget = Budget::new(cluster, &bounds.quota.counters, bounds.new, need, choice);
+    let mut budget = Budget::new(cluster, bounds.quota, bounds.new, need, choice);
     let mut within_quotas = |offer: Offer| {
         let slots = offer.slots.min(budget.more(offer.candidate.instance, 0, true));
-        (slots >= least).then_some(Offer { slots, ..offer })
+        if slots == offer.slots {
+            return Some(offer);
+        }
+        let preference = Preference::of(cluster, need, choice, bounds.load, offer.candidate, slots);
+        (slots >= least).then_some(Offer { slots, preference, ..offer })
     };
     // A consumable that is counted for each host limits the number of hosts.
     let by_totals =
@@ -341,7 +346,7 @@ fn place_in(
     let extent = Extent { slots: max, hosts, gpus: cluster.gpu.and_then(left).unwrap_or(u64::MAX) };
     let division = Division { cluster, need, choice, bounds, extent };
     let confirm = |shares: Vec<Offer>| {
-        if need.takes_all_gpus || need.request.gpus.is_some() {
+        if need.takes_all_slots() || need.request.takes_all_memory() || need.request.gpus.is_some() {
             division.confirm(shares)
         } else {
             Some(shares)
@@ -352,13 +357,13 @@ fn place_in(
         // Matching the rules takes time, and can only make an offer worse.
         let best =
             offers.filter(|offer| offer.candidate.may_lead).fold(None, |best: Option<Offer>, offer| {
-                let is_better = |offer: &Offer| best.is_none_or(|best| preference(offer) < preference(&best));
+                let is_better = |offer: &Offer| best.is_none_or(|best| offer.preference < best.preference);
                 Some(offer).filter(is_better).and_then(&mut within_quotas).filter(is_better).or(best)
             });
         return confirm(vec![best?]);
     }
     let mut offers: Vec<Offer> = offers.filter_map(within_quotas).collect();
-    offers.sort_by_key(preference);
+    offers.sort_by_key(|offer| offer.preference);
     if is_uneven {
         return division.divide(offers);
     }

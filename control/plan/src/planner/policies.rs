@@ -205,7 +205,7 @@ fn only_its_own_jobs_run_in_a_reservation() {
     assert_eq!(started(&mut bench), [own.0]);
     assert_eq!(bench.queue.runs().last().unwrap().1.allocation.duration_s, Some(500));
     bench.now_ms = 1_800_000;
-    assert_eq!(started(&mut bench), [2, 3]);
+    assert_eq!(std::collections::BTreeSet::from_iter(started(&mut bench)), [2, 3].into());
     assert_eq!(refusal(&bench, 1, "reservation=course"), Some(Subject::EndedReservation("course".into())));
     assert!(bench.why(foreign).contains("has ended at 1970"));
     bench.settings = parse(&[]).unwrap();

@@ -93,18 +93,18 @@ struct Eviction {
 }
 
 impl<'a> Pass<'a> {
-    /// Makes room for one task of a job that does not fit now, and keeps that room for it. Returns its slots.
-    pub(super) fn preempt(&mut self, job: &Job, need: &Need<'_>) -> Option<u32> {
+    /// Makes room for one task of a job that does not fit now, and keeps that room for it. Returns its billing.
+    pub(super) fn preempt(&mut self, job: &Job, need: &Need<'_>) -> Option<f64> {
         if !self.may_preempt || need.terms.qos.preempt.is_empty() {
             return None;
         }
         let mut outlook = self.outlook.take().unwrap_or_else(|| Outlook::new(self.cluster, &self.load));
-        let slots = self.make_room(&mut outlook, job, need);
+        let billing = self.make_room(&mut outlook, job, need);
         self.outlook = Some(outlook);
-        slots
+        billing
     }
 
-    fn make_room(&mut self, outlook: &mut Outlook<'a>, job: &Job, need: &Need<'_>) -> Option<u32> {
+    fn make_room(&mut self, outlook: &mut Outlook<'a>, job: &Job, need: &Need<'_>) -> Option<f64> {
         if outlook.arrivals >= DISPATCH_MAX {
             return None;
         }
@@ -129,7 +129,7 @@ impl<'a> Pass<'a> {
             holding,
             is_exact: true,
         });
-        self.quota.add(world, &job.new, &allocation);
+        self.quota.add(&job.new, &allocation, world.now_ms);
         if !victims.is_empty() {
             // A run that is offered ahead would take the place of an evicted one.
             if !std::mem::replace(&mut outlook.has_recalled, true) {
@@ -137,7 +137,7 @@ impl<'a> Pass<'a> {
             }
             self.records.push(Record::Preempted { by: job.new.id, victims });
         }
-        Some(allocation.slots())
+        Some(allocation.billing())
     }
 
     fn find_eviction(&self, outlook: &Outlook<'a>, job: &Job, need: &Need<'_>) -> Option<Eviction> {

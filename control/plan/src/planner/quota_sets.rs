@@ -11,12 +11,14 @@ use std::ops::Range;
 
 use super::cluster::Cluster;
 use super::need::{Choice, Demand, Need};
+use super::quota::{Group, Quota};
 use super::suitability::covers;
 use super::{Host, World};
 use crate::allocation::MEMORY;
 use crate::config::quota_sets::{Bound, HOSTS, Limit, Measure, Rule};
 use crate::config::resources::{Kind, Value};
-use crate::{Allocation, NewJob};
+use crate::limits::Amounts;
+use crate::{Allocation, NewJob, Share};
 
 /// A job's user, project, parallel environment, queue and host.
 type Subject<'a> = [Option<&'a str>; 5];
@@ -48,6 +50,26 @@ impl Counter {
         Some(Counter { set, rule, members: std::array::from_fn(|place| member(place).map(str::to_owned)) })
     }
 
+    /// The counters that one share of a run counts in.
+    pub(super) fn of_share(
+        world: World<'_>,
+        new: &NewJob,
+        allocation: &Allocation,
+        share: &Share,
+    ) -> impl Iterator<Item = Counter> {
+        (0..world.settings.quota_sets.len()).filter_map(move |set| {
+            let queue = world.settings.queue_name(&share.queue);
+            let subject = [
+                Some(&*new.owner),
+                new.request.project.as_deref(),
+                allocation.parallel.as_deref(),
+                Some(queue),
+                Some(&*share.host),
+            ];
+            Counter::of(world, set, subject, new.uid)
+        })
+    }
+
     /// Its rule.
     pub fn rule<'a>(&self, world: World<'a>) -> &'a Rule {
         &world.settings.quota_sets[self.set].rules[self.rule]
@@ -71,42 +93,27 @@ fn consumable(limit: &Limit) -> &str {
     if limit.measure == Measure::Memory { MEMORY } else { &limit.resource }
 }
 
-/// The amount in use for each counter, in the order of its rule's limits.
-#[derive(Debug, Default)]
-pub struct Counters(pub BTreeMap<Counter, Vec<u64>>);
-
-impl Counters {
-    /// Those of the runs.
-    pub fn now(world: World<'_>) -> Counters {
-        let mut counters = Counters::default();
-        for job in world.queue.running() {
-            job.runs_among(None).for_each(|(_, run)| counters.add(world, &job.new, &run.allocation));
-        }
-        counters
+/// What counts against a limit of what the runs of its counter have taken.
+fn measured(limit: &Limit, used: &Amounts) -> u64 {
+    match limit.measure {
+        Measure::Slots => used.slots,
+        Measure::Memory | Measure::Consumable => used.of(consumable(limit)),
+        Measure::Request => 0,
     }
+}
 
-    pub(super) fn add(&mut self, world: World<'_>, new: &NewJob, allocation: &Allocation) {
-        for (set, share) in (0..world.settings.quota_sets.len())
-            .flat_map(|set| allocation.shares.iter().map(move |share| (set, share)))
-        {
-            let (project, queue) = (new.request.project.as_deref(), world.settings.queue_name(&share.queue));
-            let subject =
-                [Some(&*new.owner), project, allocation.parallel.as_deref(), Some(queue), Some(&*share.host)];
-            let Some(counter) = Counter::of(world, set, subject, new.uid) else { continue };
-            let limits = &counter.rule(world).limits;
-            for (used, limit) in
-                self.0.entry(counter).or_insert_with(|| vec![0; limits.len()]).iter_mut().zip(limits)
-            {
-                *used = used.saturating_add(match limit.measure {
-                    Measure::Slots => share.slots.into(),
-                    Measure::Memory | Measure::Consumable => {
-                        share.consumed.get(consumable(limit)).copied().unwrap_or(0)
-                    }
-                    Measure::Request => 0,
-                });
-            }
-        }
+/// The amounts that the runs use of each counter, in the order of its rule's limits.
+pub fn counters(world: World<'_>) -> BTreeMap<Counter, Vec<u64>> {
+    let mut quota = Quota::new(world);
+    for job in world.queue.running() {
+        job.runs_among(None).for_each(|(_, run)| quota.add(&job.new, &run.allocation, run.since_ms));
     }
+    let of_rule = |(group, used): (Group, Amounts)| {
+        let Group::Rule(counter) = group else { return None };
+        let amounts = counter.rule(world).limits.iter().map(|limit| measured(limit, &used)).collect();
+        Some((counter, amounts))
+    };
+    quota.table.into_iter().filter_map(of_rule).collect()
 }
 
 /// What one limit of one counter leaves, and how the job takes from it.
@@ -133,7 +140,7 @@ impl Gauge<'_> {
 /// What the quota sets leave for one job in one queue, while its slots are spread over hosts.
 pub(super) struct Budget<'a> {
     cluster: &'a Cluster<'a>,
-    counters: &'a Counters,
+    quota: &'a Quota<'a>,
     new: &'a NewJob,
     need: &'a Need<'a>,
     subject: Subject<'a>,
@@ -144,7 +151,7 @@ pub(super) struct Budget<'a> {
 impl<'a> Budget<'a> {
     pub fn new(
         cluster: &'a Cluster<'a>,
-        counters: &'a Counters,
+        quota: &'a Quota<'a>,
         new: &'a NewJob,
         need: &'a Need<'a>,
         choice: &Choice<'a>,
@@ -153,7 +160,7 @@ impl<'a> Budget<'a> {
             (choice.environment.map(|pe| &*pe.name), &cluster.world.settings.queues[choice.queue]);
         let subject =
             [Some(&*new.owner), new.request.project.as_deref(), environment, Some(&*queue.name), None];
-        Budget { cluster, counters, new, need, subject, gauges: Vec::new(), known: BTreeMap::new() }
+        Budget { cluster, quota, new, need, subject, gauges: Vec::new(), known: BTreeMap::new() }
     }
 
     /// The places in `gauges` of the limits that apply in an instance.
@@ -190,7 +197,7 @@ impl<'a> Budget<'a> {
                 return is_over.then_some(Gauge { rule, limit, left: 0, demand: each_slot });
             }
         };
-        let used = self.counters.0.get(counter).map_or(0, |used| used[place]);
+        let used = measured(limit, self.quota.used(&Group::Rule(counter.clone())));
         Some(Gauge { rule, limit, left: bound.amount()?.saturating_sub(used), demand })
     }
 

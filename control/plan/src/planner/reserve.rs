@@ -10,7 +10,7 @@ use super::need::Need;
 use super::place::{self, Bounds, Part};
 use crate::{Job, JobId, Record};
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Reservation {
     pub job: JobId,
     /// `NEVER` if the job waits for a run without a time limit.
@@ -73,8 +73,9 @@ impl Pass<'_> {
         }
         let Some(reservation) = self.find_reservation(job, need) else { return };
         self.reservations.push(reservation);
-        // Without tickets the order of jobs never changes.
-        if policy.has_tickets() && !job.reserved && (need.min > 1 || need.exclusive) {
+        // Without tickets the order of jobs never changes. Only one job at a time keeps its turn against them.
+        let is_first = self.reservations.len() == for_preemptions + 1;
+        if policy.has_tickets() && is_first && !job.reserved && (need.min > 1 || need.exclusive) {
             self.records.push(Record::Reserved { job: job.new.id });
         }
     }

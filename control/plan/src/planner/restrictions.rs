@@ -84,7 +84,8 @@ const WINDOW: &str = "[[maintenance]]\nname = 'm'\nhosts = ['a']\nstart = 1970-0
 
 #[test]
 fn no_job_starts_that_could_not_end_before_a_maintenance_window() {
-    let mut bench = Bench::with_hosts(&[("hosts.toml", WINDOW)], &TWO);
+    let mut bench =
+        Bench::with_hosts(&[("hosts.toml", WINDOW), ("scheduler.toml", "fair_share_tickets = 0")], &TWO);
     ["h=a", "h=a h_rt=2541", "h=a h_rt=2540", "", "-pe=mpi:4 h_rt=9000"]
         .iter()
         .for_each(|asks| _ = bench.ask(0, asks));

@@ -89,7 +89,7 @@ fn a_slurm_job_has_its_hosts_in_the_order_of_their_names() {
         bench.shares(key)
     };
     assert_eq!(placed(None), "all.q@n10:4 all.q@n9:2");
-    assert_eq!(placed(Some(Box::default())), "all.q@n9:2 all.q@n10:4");
+    assert_eq!(placed(Some(Box::default())), "all.q@n1:1 all.q@n9:3 all.q@n10:2");
 }
 
 #[test]
@@ -215,8 +215,10 @@ fn only_jobs_that_do_not_delay_a_reservation_are_backfilled() {
 
 #[test]
 fn functional_shares_divide_the_slots_whoever_came_first() {
-    let files =
-        [(POLICY, "functional_tickets = 10000"), ("users.toml", "[[user]]\nname = 'u2'\nfshare = 200")];
+    let files = [
+        (POLICY, "functional_tickets = 10000\nfair_share_tickets = 0"),
+        ("users.toml", "[[user]]\nname = 'u2'\nfshare = 200"),
+    ];
     let mut bench = Bench::with_hosts(&files, &[("a", 40)]);
     for user in 0..3 {
         bench.submit(NewJob { array: TaskRange::new(1, 500, 1), ..bench.job(user, "") });

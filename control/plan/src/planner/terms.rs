@@ -4,7 +4,7 @@ use super::World;
 use crate::NewJob;
 use crate::config::qos::Qos;
 use crate::config::reservations::Booking;
-use crate::qos_limits::{about_limit, qos_limit};
+use crate::limits::{about_limit, qos_limit};
 
 /// What keeps a job from starting on any host.
 #[derive(Debug, Clone)]

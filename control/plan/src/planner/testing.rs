@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::config::hosts::ARCH;
+use crate::config::resources::Value;
 use crate::config::settings::Settings;
 use crate::config::testing::parse;
 use crate::constraint::Constraint;
@@ -158,6 +159,12 @@ fn set_slurm_option(request: &mut Request, name: &str, value: &str) {
         "qos" => request.qos = Some(value.into()),
         "reservation" => request.reservation = Some(value.into()),
         "tmp" => request.tmp_bytes = value.parse().unwrap(),
+        "nodelist" => request.required_hosts = value.split(',').map(Into::into).collect(),
+        "exclusive" => request.excludes_other_users = true,
+        "mem" => {
+            request.per_host.insert("h_vmem".into());
+            request.hard.insert("h_vmem".into(), Value::Amount(value.parse::<u64>().unwrap() << 30));
+        }
         "nodes" => {
             let (min, max) = value.split_once('-').unwrap_or((value, value));
             request.hosts = Some(HostCount { min: min.parse().unwrap(), max: max.parse().unwrap() });

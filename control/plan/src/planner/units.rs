@@ -22,6 +22,15 @@ pub(super) struct Owners {
     gpus: Vec<i32>,
     /// The sum of `cpus`.
     pub owned_cpus: i64,
+    /// The number of shares of each kind of occupant.
+    occupants: BTreeMap<Occupant, i32>,
+}
+
+/// Whose run it is, and whether other users may share its hosts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Occupant {
+    pub user: Option<u32>,
+    pub excludes_other_users: bool,
 }
 
 /// The CPUs and GPUs of one share, in ascending order.
@@ -35,10 +44,6 @@ impl Units {
     /// `known` has the GPUs of the share's host.
     pub fn of(share: &Share, known: &[Gpu]) -> Units {
         Units { cpus: share.cpus.clone(), gpus: share.gpus_among(known) }
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.cpus.is_empty() && self.gpus.is_empty()
     }
 }
 
@@ -60,6 +65,16 @@ impl Owners {
         count_each(&mut self.cpus, &units.cpus, sign);
         count_each(&mut self.gpus, &units.gpus, sign);
         self.owned_cpus += i64::from(sign) * units.cpus.len() as i64;
+    }
+
+    pub fn count_occupant(&mut self, occupant: Occupant, sign: i32) {
+        *self.occupants.entry(occupant).or_default() += sign;
+    }
+
+    /// Whether a job may join the runs on the host.
+    pub fn admits(&self, job: Occupant) -> bool {
+        let mut others = self.occupants.iter().filter(|(other, count)| **count > 0 && other.user != job.user);
+        others.all(|(other, _)| !other.excludes_other_users && !job.excludes_other_users)
     }
 
     pub fn count_yielding(&mut self, units: &Units, sign: i32) {
@@ -109,7 +124,9 @@ impl Stock<'_> {
         let offered = u32::try_from(self.site.gpu_count.unwrap_or(0)).unwrap_or(u32::MAX);
         let end = if kind.is_some() { offered.min(known.len() as u32) } else { offered };
         let is_of_kind = move |number: u32| kind.is_none_or(|kind| known[number as usize].is_of_kind(kind));
-        (0..end).filter(move |number| self.is_gpu_free(*number) && is_of_kind(*number))
+        (0..end).filter(move |number| {
+            self.is_gpu_free(*number) && is_of_kind(*number) && !self.site.failed_gpus.contains(number)
+        })
     }
 
     /// How many GPUs of a type are free, up to `most`. `None` if the host does not number its GPUs.

@@ -117,7 +117,11 @@ pub fn place_vm(world: World<'_>, vm: Applicant<'_>) -> Result<Allocation, Strin
         };
         return Err(format!("no host fits ({reasons})"));
     };
-    let placement = Placement { choice, parts: vec![Part { instance, slots: need.min, gpus: 0 }] };
+    let placement = Placement {
+        choice,
+        parts: vec![Part { instance, slots: need.min, gpus: 0, memory: 0 }],
+        components: Vec::new(),
+    };
     let allocation = pass.allocation(vm.job, &need, &placement);
     let allocation = allocation.ok_or("no host fits (its CPUs or GPUs are in use)")?;
     Ok(Allocation { duration_s: None, rerun: false, ..allocation })

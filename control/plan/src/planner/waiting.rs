@@ -13,7 +13,7 @@ use super::quota::Quota;
 use super::reserve::Reservation;
 use super::{Category, Pass, World};
 use crate::config::resources::LIMIT_MEMORY;
-use crate::{Job, JobId, NewJob, Ranges, Record};
+use crate::{Blocker, Job, JobId, NewJob, Record};
 
 /// Why a job's next task waits.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,7 +64,7 @@ pub fn why_waiting(world: World<'_>, ids: impl IntoIterator<Item = JobId>) -> BT
         if is_asked || own_reason(world, job).is_none() {
             let waiting = inquiry.examine(job);
             found.extend(is_asked.then_some((job.new.id, waiting)));
-            order.charge(job.new.request.slots().0);
+            order.charge_least();
         }
         order.skip_job();
     }
@@ -73,27 +73,9 @@ pub fn why_waiting(world: World<'_>, ids: impl IntoIterator<Item = JobId>) -> BT
 
 /// A reason that does not depend on hosts and queues.
 fn own_reason(world: World<'_>, job: &Job) -> Option<Waiting> {
-    let new = &job.new;
-    if new.system_hold {
-        return Some(Waiting::because("JobHeldAdmin"));
-    }
-    let without = |places: &Ranges| {
-        let mut left = job.waiting.clone();
-        left.subtract(places);
-        left
-    };
-    if new.hold || !job.held.is_empty() && without(&job.held).is_empty() {
-        return Some(Waiting::because("JobHeldUser"));
-    }
-    if world.queue.unblocked(job).is_empty() {
-        let is_barred = without(&world.queue.standing(job).barred).is_empty();
-        return Some(Waiting::because(if is_barred { "DependencyNeverSatisfied" } else { "Dependency" }));
-    }
-    if let Some(until_ms) = new.waits.until_ms.filter(|until_ms| *until_ms > world.now_ms) {
-        return Some(Waiting { start_ms: Some(until_ms), ..Waiting::because("BeginTime") });
-    }
-    let is_throttled = new.task_limit > 0 && job.runs.len() >= new.task_limit as usize;
-    is_throttled.then(|| Waiting::because("JobArrayTaskLimit"))
+    let blocker = world.queue.blockers(job, world.now_ms).first()?.0?;
+    let start_ms = job.new.waits.until_ms.filter(|_| blocker == Blocker::BeginTime);
+    Some(Waiting { start_ms, ..Waiting::because(blocker.reason()) })
 }
 
 /// What is known about one request of one user.
@@ -229,7 +211,7 @@ impl<'a> Inquiry<'a> {
         if place(self.opened, need, &idle).is_some() {
             return Some(closed_hosts(cluster, need));
         }
-        if place(self.opened, need, &Bounds { quota: &Quota::new(settings), ..idle }).is_some() {
+        if place(self.opened, need, &Bounds { quota: &Quota::new(cluster.world), ..idle }).is_some() {
             return Some("AssocGrpCpuLimit");
         }
         let queues = || need.choices.iter().map(|choice| choice.queue);

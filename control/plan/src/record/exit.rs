@@ -38,6 +38,9 @@ pub struct Usage {
     /// What the mounts have counted, if they have counted anything.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fs: Option<Box<FsUsage>>,
+    /// The mean utilization of its GPUs on all hosts, in percent. The master sets it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub gpu_busy: Option<u8>,
 }
 
 impl Usage {
@@ -55,6 +58,7 @@ impl Usage {
         self.peak_bytes += other.peak_bytes;
         self.memory_gib_s += other.memory_gib_s;
         self.io_bytes += other.io_bytes;
+        self.gpu_busy = other.gpu_busy.or(self.gpu_busy);
         if let Some(other) = other.fs.as_deref() {
             let own = self.fs.get_or_insert_default();
             **own = own.merge(*other, u64::saturating_add);

@@ -10,6 +10,7 @@ use crate::dependency::{Outcome, all_places};
 use crate::ids::{JobId, TaskId};
 use crate::ranges::Ranges;
 use crate::request::is_default;
+use crate::revival::PastRuns;
 use crate::slurm::{Amendments, State};
 
 /// Where a run is.
@@ -200,6 +201,9 @@ pub struct Job {
     /// The waiting tasks for which runs were [preempted](super::Record::Preempted).
     #[serde(default, skip_serializing_if = "is_default")]
     pub preemptions: u32,
+    /// For a task that is queued again after its end.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub past_runs: PastRuns,
 }
 
 /// How many bad ends of one job are remembered.
@@ -218,6 +222,9 @@ pub struct Finished {
     /// See [`Job::more_failed`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub more_failed: Ranges,
+    /// See [`Job::past_runs`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub past_runs: PastRuns,
 }
 
 /// The outcome of a job if none of its tasks were left.

@@ -15,7 +15,7 @@ use crate::slurm::Signal;
 pub(crate) use exit::UNBEGUN_RUNS_MAX;
 pub use exit::{Exit, Usage, Verdict, failed};
 pub use job::{BAD_ENDS_MAX, Finished, Job, Phase, Run, TaskEnd};
-pub use new_job::NewJob;
+pub use new_job::{Editable, NewJob};
 
 /// The accounting line of a run and its place, so that writing it again changes nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -206,6 +206,15 @@ pub enum Record {
         keys: Vec<RunKey>,
         /// What they get.
         signal: Signal,
+    },
+    /// Tasks that are over wait again.
+    Revived {
+        /// The job.
+        job: JobId,
+        /// Task numbers; `None` for all that are over.
+        tasks: Option<Ranges>,
+        /// They get a user hold.
+        hold: bool,
     },
     /// Runs have a new limit of wall-clock time.
     TimeLimited {

@@ -72,6 +72,26 @@ pub struct NewJob {
     /// Its script has lines of Slurm or PBS, so its exit status has no meaning for the queue. Format 4 lacks it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub has_dialect: bool,
+    /// A command has changed `request` or `slurm`, so those of its submission are out of date.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_reshaped: bool,
+}
+
+/// What options can set, in a submission or in a job of the queue.
+#[derive(Debug)]
+#[allow(missing_docs)]
+pub struct Editable<'a> {
+    pub id: JobId,
+    pub uid: u32,
+    pub array: Option<TaskRange>,
+    pub name: &'a mut String,
+    pub account: &'a mut String,
+    pub priority: &'a mut i32,
+    pub task_limit: &'a mut u32,
+    pub rerun: &'a mut Option<bool>,
+    pub request: &'a mut Request,
+    pub waits: &'a mut Waits,
+    pub notes: &'a mut Notes,
 }
 
 /// The most gaps in the list of an array's tasks.
@@ -104,6 +124,7 @@ impl NewJob {
             slurm: None,
             first_task_number: None,
             has_dialect: false,
+            is_reshaped: false,
         }
     }
 
@@ -111,6 +132,27 @@ impl NewJob {
     #[must_use]
     pub fn tasks(&self) -> TaskRange {
         self.array.unwrap_or(TaskRange::SINGLE)
+    }
+
+    /// What a command can change.
+    pub fn editable(&mut self) -> Editable<'_> {
+        let NewJob {
+            id, uid, array, name, account, priority, task_limit, rerun, request, waits, notes, ..
+        } = self;
+        let request = Arc::make_mut(request);
+        Editable {
+            id: *id,
+            uid: *uid,
+            array: *array,
+            name,
+            account,
+            priority,
+            task_limit,
+            rerun,
+            request,
+            waits,
+            notes,
+        }
     }
 
     /// The number of its tasks.

@@ -260,6 +260,7 @@ impl Settings {
         self.projects = by_name("project", file.project, |project| &project.name)?;
         self.users = by_name("user", file.user, |user| &user.name)?;
         self.add_qos(file.qos)?;
+        self.check_parents()?;
         for (name, project) in &self.projects {
             self.check_lists(&project.user_lists, &project.xuser_lists)
                 .and_then(|()| self.check_qos_names(&project.default_qos, &project.qos))

@@ -85,8 +85,8 @@ impl InForce {
     fn from_texts(layout: &Layout, texts: Result<Texts>) -> Result<InForce> {
         let parse = |texts: Texts| Ok((Settings::parse(&texts, &layout.config())?, texts));
         let gate = |(settings, texts): (Settings, Texts)| {
-            if settings.policy.login_shells.is_some() {
-                version::require(layout.root(), version::SCHEDULER_6, "login_shells in scheduler.toml")?;
+            if let Some(key) = settings.new_key() {
+                version::require(layout.root(), version::SCHEDULER_6, &key)?;
             }
             Ok((settings, texts))
         };

@@ -1,69 +1,97 @@
-//! What counts against the limits of each QOS (`each_limit_of_a_qos_has_slurms_reason`).
+//! What a job takes, and the limits of a QOS on that (`each_limit_of_a_qos_has_slurms_reason`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::allocation::MEMORY;
 use crate::config::qos::{Limits, Qos};
-use crate::config::resources::RESERVE_MEMORY;
+use crate::config::resources::{RESERVE_MEMORY, Resource};
 use crate::config::settings::Settings;
-use crate::{Allocation, NewJob, Request, Share};
+use crate::{NewJob, Request, Share};
 
-/// What a job takes, or what the jobs in one scope have taken.
+/// Slurm's word for a budget of GPU hours that is too small.
+pub(crate) const OVER_BUDGET: &str = "AssocGrpGRESMinutes";
+
+/// What a job takes, or what the runs of one group have taken.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Amounts {
-    cpus: u64,
-    gpus: u64,
-    memory: u64,
-    jobs: u64,
-    hosts: BTreeSet<String>,
+    pub jobs: u64,
+    pub slots: u64,
+    /// The same, but an exclusive run counts with all slots of its hosts.
+    pub cpus: u64,
+    /// See [`Share::consumed`].
+    pub consumed: BTreeMap<String, u64>,
+    pub hosts: BTreeSet<String>,
     /// For a job whose hosts are not chosen yet.
-    least_hosts: u64,
+    pub least_hosts: u64,
+    /// GPUs times the time for which they are taken.
+    pub gpu_ms: u64,
 }
 
 impl Amounts {
     /// The least that a job takes.
     pub fn least(request: &Request) -> Amounts {
-        let slots = request.slots().0;
+        let mut all = Amounts::default();
+        request.each_component().for_each(|component| all.add(&Amounts::least_of_component(component)));
+        Amounts { jobs: 1, ..all }.lasting(request.amount("h_rt").unwrap_or(0))
+    }
+
+    fn least_of_component(request: &Request) -> Amounts {
+        let slots = request.slots().0.into();
         let least_hosts = u64::from(request.least_hosts());
         let gpus = request.least_gpus();
         let reserved = |name: &str| {
-            let times = if request.per_host.contains(name) { least_hosts } else { slots.into() };
+            let times = if request.per_host.contains(name) { least_hosts } else { slots };
             request.amount(name).unwrap_or(0).saturating_mul(times)
         };
         let memory = match request.gpus.as_ref().and_then(|asked| asked.bytes_per_gpu) {
             Some(bytes) => bytes.saturating_mul(gpus),
             None => RESERVE_MEMORY.into_iter().map(reserved).max().unwrap_or(0),
         };
-        Amounts { cpus: slots.into(), gpus, memory, jobs: 1, hosts: BTreeSet::new(), least_hosts }
+        let consumed = [(Resource::GPU.to_owned(), gpus), (MEMORY.to_owned(), memory)].into();
+        Amounts { slots, cpus: slots, consumed, least_hosts, ..Amounts::default() }
     }
 
-    /// An exclusive run counts with all slots of its hosts.
-    pub fn of(allocation: &Allocation, slots_of: impl Fn(&str) -> u32) -> Amounts {
-        let cpus = |share: &Share| {
-            u64::from(if allocation.exclusive { slots_of(&share.host).max(share.slots) } else { share.slots })
-        };
-        let shares = allocation.shares.iter();
+    /// What one share of a run takes.
+    pub fn of_share(share: &Share) -> Amounts {
         Amounts {
-            cpus: shares.clone().map(cpus).sum(),
-            gpus: shares.clone().map(Share::gpu_count).sum(),
-            memory: shares.clone().map(Share::memory_bytes).fold(0, u64::saturating_add),
-            jobs: 1,
-            hosts: shares.map(|share| share.host.clone()).collect(),
-            least_hosts: 0,
+            slots: share.slots.into(),
+            cpus: share.cpu_count().into(),
+            consumed: share.consumed.clone(),
+            hosts: [share.host.clone()].into(),
+            ..Amounts::default()
         }
     }
 
-    fn add(&mut self, other: &Amounts) {
-        self.cpus += other.cpus;
-        self.gpus = self.gpus.saturating_add(other.gpus);
-        self.memory = self.memory.saturating_add(other.memory);
+    /// The same amounts for some seconds. A job without a time limit counts with one.
+    pub fn lasting(self, seconds: u64) -> Amounts {
+        Amounts { gpu_ms: self.gpus().saturating_mul(seconds.max(1)).saturating_mul(1000), ..self }
+    }
+
+    pub fn of(&self, consumable: &str) -> u64 {
+        self.consumed.get(consumable).copied().unwrap_or(0)
+    }
+
+    pub fn gpus(&self) -> u64 {
+        self.of(Resource::GPU)
+    }
+
+    pub fn add(&mut self, other: &Amounts) {
         self.jobs += other.jobs;
+        self.slots += other.slots;
+        self.cpus += other.cpus;
+        for (name, amount) in &other.consumed {
+            let own = self.consumed.entry(name.clone()).or_default();
+            *own = own.saturating_add(*amount);
+        }
         self.hosts.extend(other.hosts.iter().cloned());
+        self.least_hosts = self.least_hosts.max(other.least_hosts);
+        self.gpu_ms = self.gpu_ms.saturating_add(other.gpu_ms);
     }
 }
 
 /// Whose jobs a limit counts.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Scope {
+pub(crate) enum Scope {
     Job,
     User(u32),
     Project(String),
@@ -108,9 +136,11 @@ impl Scope {
         let verdicts = [
             is_over(limits.jobs, used.jobs + job.jobs),
             is_over(limits.cpu, used.cpus + job.cpus),
-            job.gpus > 0 && is_over(limits.gpu, used.gpus.saturating_add(job.gpus)),
-            job.memory > 0
-                && limits.memory.is_some_and(|most| used.memory.saturating_add(job.memory) > most.bytes()),
+            job.gpus() > 0 && is_over(limits.gpu, used.gpus().saturating_add(job.gpus())),
+            job.of(MEMORY) > 0
+                && limits
+                    .memory
+                    .is_some_and(|most| used.of(MEMORY).saturating_add(job.of(MEMORY)) > most.bytes()),
             is_over(limits.hosts, hosts.max(job.least_hosts)),
         ];
         self.reasons().into_iter().zip(verdicts).find_map(|(reason, is_over)| is_over.then_some(reason))
@@ -118,7 +148,11 @@ impl Scope {
 }
 
 /// The scopes in which a QOS limits a job.
-fn scopes(settings: &Settings, qos: &Qos, new: &NewJob) -> impl Iterator<Item = (Scope, Limits)> + use<> {
+pub(crate) fn scopes(
+    settings: &Settings,
+    qos: &Qos,
+    new: &NewJob,
+) -> impl Iterator<Item = (Scope, Limits)> + use<> {
     let jobs = qos.per_user.jobs.into_iter().chain(qos.max_jobs_per_user).min();
     let project = settings.ruling_project(&new.owner, new.request.project.as_deref());
     let all = [
@@ -128,12 +162,6 @@ fn scopes(settings: &Settings, qos: &Qos, new: &NewJob) -> impl Iterator<Item = 
         Some((Scope::User(new.uid), Limits { jobs, ..qos.per_user })),
     ];
     all.into_iter().flatten().filter(|(_, limits)| *limits != Limits::default())
-}
-
-/// Whether a QOS limits what its jobs take.
-pub(crate) fn has_limits(qos: &Qos) -> bool {
-    qos.max_jobs_per_user.is_some()
-        || [qos.per_job, qos.per_user, qos.per_project, qos.total] != [Limits::default(); 4]
 }
 
 /// The limit of its QOS that a job exceeds by itself, in Slurm's word.
@@ -149,82 +177,58 @@ pub fn qos_limit(settings: &Settings, new: &NewJob) -> Option<&'static str> {
 
 /// A limit in a sentence.
 pub(crate) fn about_limit(qos: &Qos, reason: &str) -> String {
-    format!("it would exceed a limit of the QOS \"{}\" ({reason})", qos.name)
-}
-
-/// What the runs of each QOS have taken.
-#[derive(Debug, Default)]
-pub(crate) struct Tallies {
-    by_qos: BTreeMap<String, BTreeMap<Scope, Amounts>>,
-    nothing: Amounts,
-}
-
-impl Tallies {
-    pub fn new(settings: &Settings) -> Tallies {
-        let limited = settings.qos.values().filter(|qos| has_limits(qos));
-        Tallies {
-            by_qos: limited.map(|qos| (qos.name.clone(), BTreeMap::new())).collect(),
-            ..Tallies::default()
-        }
-    }
-
-    /// `amounts` is called only if the run's QOS has limits.
-    pub fn add(
-        &mut self,
-        settings: &Settings,
-        new: &NewJob,
-        allocation: &Allocation,
-        amounts: impl FnOnce() -> Amounts,
-    ) {
-        let Some(tallies) = self.by_qos.get_mut(allocation.qos_name()) else { return };
-        let Some(qos) = settings.qos.get(allocation.qos_name()) else { return };
-        let amounts = amounts();
-        for (scope, _) in scopes(settings, qos, new).filter(|(scope, _)| *scope != Scope::Job) {
-            tallies.entry(scope).or_default().add(&amounts);
-        }
-    }
-
-    /// What the limits of its QOS leave for a job.
-    pub fn allowance(&self, settings: &Settings, qos: &Qos, new: &NewJob) -> Allowance<'_> {
-        let gauge = |(scope, limits): (Scope, Limits)| {
-            let used = self.by_qos.get(&qos.name).and_then(|tallies| tallies.get(&scope));
-            Gauge { scope, limits, used: used.unwrap_or(&self.nothing) }
-        };
-        Allowance(scopes(settings, qos, new).map(gauge).collect())
+    match reason {
+        OVER_BUDGET => "it could exceed the GPU hours of its project; a shorter time limit may fit".into(),
+        _ => format!("it would exceed a limit of the QOS \"{}\" ({reason})", qos.name),
     }
 }
 
+/// One limit of a QOS, with what counts against it.
 #[derive(Debug)]
-struct Gauge<'a> {
-    scope: Scope,
-    limits: Limits,
-    used: &'a Amounts,
+pub(crate) struct Gauge<'a> {
+    pub scope: Scope,
+    pub limits: Limits,
+    pub used: &'a Amounts,
 }
 
 /// The limits of one job, each with what counts against it. The default has none.
 #[derive(Debug, Default)]
-pub(crate) struct Allowance<'a>(Vec<Gauge<'a>>);
+pub(crate) struct Allowance<'a> {
+    pub gauges: Vec<Gauge<'a>>,
+    /// What is left of the smallest budget of its projects.
+    pub gpu_ms: Option<u64>,
+}
 
 impl Allowance<'_> {
     /// The limit that the job would exceed. `amounts` is called only if there are limits.
     pub fn exceeded(&self, amounts: impl FnOnce() -> Amounts) -> Option<&'static str> {
-        let job = (!self.0.is_empty()).then(amounts)?;
-        self.0.iter().find_map(|gauge| gauge.scope.exceeded(gauge.limits, gauge.used, &job))
+        let job = (!self.is_unlimited()).then(amounts)?;
+        let of_qos =
+            self.gauges.iter().find_map(|gauge| gauge.scope.exceeded(gauge.limits, gauge.used, &job));
+        of_qos.or(self.gpu_ms.filter(|left| job.gpu_ms > *left).map(|_| OVER_BUDGET))
+    }
+
+    pub fn is_unlimited(&self) -> bool {
+        self.gauges.is_empty() && self.gpu_ms.is_none()
     }
 
     pub fn slots(&self) -> u32 {
         let left =
             |gauge: &Gauge<'_>| Some(u64::from(gauge.limits.cpu?).saturating_sub(gauge.used.cpus) as u32);
-        self.0.iter().filter_map(left).min().unwrap_or(u32::MAX)
+        self.gauges.iter().filter_map(left).min().unwrap_or(u32::MAX)
     }
 
     pub fn hosts(&self) -> usize {
-        self.0.iter().filter_map(|gauge| gauge.limits.hosts).min().map_or(usize::MAX, |hosts| hosts as usize)
+        self.gauges
+            .iter()
+            .filter_map(|gauge| gauge.limits.hosts)
+            .min()
+            .map_or(usize::MAX, |hosts| hosts as usize)
     }
 
     /// False if a limit of hosts is reached without this one.
     pub fn admits(&self, host: &str) -> bool {
-        self.0.iter().all(|Gauge { limits, used, .. }| {
+        self.gauges.iter().all(|Gauge { limits, used, .. }| {
             limits.hosts.is_none_or(|most| used.hosts.len() < most as usize || used.hosts.contains(host))
         })
     }

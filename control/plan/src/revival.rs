@@ -1,0 +1,139 @@
+//! Queueing a task of a Slurm job again after its end, as `scontrol requeue` does.
+//!
+//! 1. Its next run has a name that no run has had (`a_task_that_has_ended_runs_again`).
+//! 2. The master keeps the job's submission for longer than the command is accepted.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::dependency::all_places;
+use crate::queue::{Applied, Contradiction, is_meant};
+use crate::request::is_default;
+use crate::{Actor, Finished, Job, JobId, NewJob, Queue, Ranges, Record, Refusal, TaskId};
+
+/// How long after its end a job can be queued again.
+const REVIVABLE_MS: i64 = 24 * 3_600_000;
+/// A clean-up that has begun is over within this time.
+const MARGIN_MS: i64 = 3_600_000;
+
+/// What a job remembers of the runs of the tasks that are over.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PastRuns {
+    /// The highest number of a run, less one.
+    #[serde(skip_serializing_if = "is_default")]
+    reruns: u32,
+    /// The tasks that have run more than once, with their restarts.
+    #[serde(skip_serializing_if = "is_default")]
+    restarts: BTreeMap<TaskId, u32>,
+}
+
+impl PastRuns {
+    /// Notes a task that is over, with the number of its last run and of the runs that were returned.
+    pub(crate) fn note(&mut self, task: TaskId, last: u32, returns: u32) {
+        self.reruns = self.reruns.max(last.saturating_sub(1));
+        self.restarts
+            .extend(Some((task, last.saturating_sub(returns + 1))).filter(|(_, restarts)| *restarts > 0));
+    }
+}
+
+impl NewJob {
+    /// Whether its tasks can be queued again after their end.
+    pub fn is_revivable(&self) -> bool {
+        self.slurm.is_some() && self.rerun == Some(true) && !self.request.interactive
+    }
+}
+
+impl Job {
+    /// The places of the tasks that are over, among some task numbers.
+    fn ended_among(&self, tasks: Option<&Ranges>) -> Ranges {
+        let range = self.new.tasks();
+        let mut places = all_places(self.new.array);
+        places.subtract(&self.new.omitted);
+        places.subtract(&self.waiting);
+        places.subtract(
+            &self.runs.keys().chain(self.errors.keys()).filter_map(|task| range.index(*task)).collect(),
+        );
+        places.iter().filter(|place| is_meant(range.task(*place), tasks)).collect()
+    }
+
+    fn revive(&mut self, tasks: Option<&Ranges>, hold: bool) {
+        for place in self.ended_among(tasks).iter() {
+            let task = self.new.tasks().task(place);
+            self.attempts.insert(task, self.past_runs.reruns + 1);
+            let restarts = self.past_runs.restarts.remove(&task).unwrap_or(0);
+            self.returns.insert(task, self.past_runs.reruns.saturating_sub(restarts));
+            self.bad_ends.remove(&task);
+            self.more_failed.remove(place);
+            self.waiting.insert(place);
+            self.over -= 1;
+            if hold {
+                self.held.insert(place);
+            }
+        }
+    }
+}
+
+impl Finished {
+    /// The job without a task that is left.
+    fn as_job(&self) -> Job {
+        Job {
+            waiting: Ranges::default(),
+            over: self.new.tasks().count(),
+            bad_ends: self.bad_ends.clone(),
+            more_failed: self.more_failed.clone(),
+            past_runs: self.past_runs.clone(),
+            ..Job::new(NewJob { hold: false, ..self.new.clone() })
+        }
+    }
+}
+
+impl Queue {
+    /// The jobs that are over, and whose submission is still needed.
+    pub fn revivable(&self, now_ms: i64) -> BTreeSet<JobId> {
+        let is_kept =
+            |job: &&Finished| job.new.is_revivable() && now_ms - job.ended_ms < REVIVABLE_MS + MARGIN_MS;
+        self.finished.iter().filter(is_kept).map(|job| job.new.id).collect()
+    }
+
+    /// Those, and the jobs that are not over.
+    pub fn with_submission(&self, now_ms: i64) -> BTreeSet<JobId> {
+        self.jobs.keys().copied().chain(self.revivable(now_ms)).collect()
+    }
+
+    pub(crate) fn decide_revival(
+        &self,
+        actor: &Actor,
+        id: JobId,
+        tasks: Option<&Ranges>,
+        hold: bool,
+        now_ms: i64,
+    ) -> Result<Record, Refusal> {
+        let finished =
+            self.finished.iter().find(|job| job.new.id == id && now_ms - job.ended_ms < REVIVABLE_MS);
+        let finished = finished.map(Finished::as_job);
+        let job = self.jobs.get(&id).or(finished.as_ref()).ok_or(Refusal::NoSuchJob)?;
+        if !actor.is_operator && actor.uid != job.new.uid {
+            return Err(Refusal::NotPermitted);
+        }
+        if job.ended_among(tasks).is_empty() {
+            return Err(Refusal::AlreadyDone);
+        }
+        if !job.new.is_revivable() {
+            return Err(Refusal::Invalid(format!("job {id} is not rerunnable")));
+        }
+        Ok(Record::Revived { job: id, tasks: tasks.cloned(), hold })
+    }
+
+    pub(crate) fn revive(&mut self, id: JobId, tasks: Option<&Ranges>, hold: bool) -> Applied {
+        let place = self.finished.iter().position(|job| job.new.id == id);
+        let finished = place.and_then(|place| self.finished.remove(place)).map(|job| job.as_job());
+        let job = self.jobs.get(&id).cloned().or(finished);
+        let mut job = job.ok_or_else(|| Contradiction(format!("there is no job {id}")))?;
+        self.forget(id);
+        job.revive(tasks, hold);
+        self.restore(job);
+        Ok(Vec::new())
+    }
+}
