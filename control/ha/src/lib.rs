@@ -14,6 +14,7 @@
 //! | [`fork`] | starts a process as a copy of this one |
 //! | [`label`] | shows to the mounts which job or VM a supervisor runs |
 //! | [`oom`] | decides which process the kernel kills when memory runs out |
+//! | [`sample`], [`cgroup`] | what a process or a cgroup has used, and a limit of memory |
 //! | [`presence`] | shows to any user which processes are alive |
 //! | [`run()`], [`hook`] | run a command, or an administrator's shell line, with a time limit |
 //! | [`stream`] | byte streams between hosts, through files |
@@ -27,6 +28,7 @@
 
 pub mod attributes;
 pub mod background;
+pub mod cgroup;
 mod children;
 pub mod command;
 pub mod contender;
@@ -42,6 +44,7 @@ pub mod oom;
 pub mod presence;
 pub mod process_tree;
 mod run;
+pub mod sample;
 pub mod silence;
 pub mod stage;
 pub mod stall;

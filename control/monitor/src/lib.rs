@@ -28,7 +28,7 @@ pub mod summary;
 use std::time::Duration;
 
 /// The time between two samples.
-pub(crate) const PERIOD: Duration = Duration::from_secs(10);
+pub const PERIOD: Duration = Duration::from_secs(10);
 
 /// Seconds since 1970.
 #[must_use]

@@ -11,6 +11,7 @@ use plan::config::settings::{InForce, Settings};
 use plan::hardware::missing_gpus;
 use plan::planner::{self, Groups, Tenant, World};
 use plan::{JobId, Queue};
+use queue::listing::State;
 use queue::local_time;
 use queue::rows::{Kind, Row, all_rows};
 use queue::sample::{Details, Sample};
@@ -66,8 +67,8 @@ pub struct Job {
     pub group: String,
     /// The account that it is charged to.
     pub account: Option<String>,
-    /// As `qstat` shows it.
-    pub state: String,
+    /// Its state.
+    pub state: State,
     /// The tasks of an array job, as `qstat` shows them.
     pub tasks: String,
     /// How many tasks those are.
@@ -78,17 +79,6 @@ pub struct Job {
     pub since_ms: i64,
     /// The queue and the host of each of its parts. A waiting job has none.
     pub places: Vec<(String, String)>,
-}
-
-/// What keeps the tasks of a line with the state `h` from their turn.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Blocker {
-    /// A user or an operator holds them.
-    Hold,
-    /// They wait for another job.
-    Dependency,
-    /// Their dependency can never be met.
-    FailedDependency,
 }
 
 /// See the module's documentation.
@@ -173,10 +163,9 @@ impl Overview {
         let mut hosts = BTreeMap::new();
         for (name, status) in statuses {
             let state = HostState::of(&name, &status, &plan.queue);
-            let missing_gpus = plan
-                .hosts
-                .get(&name)
-                .map_or(0, |host| missing_gpus(plan.settings.host(&name), &host.hardware));
+            let missing_gpus = plan.hosts.get(&name).map_or(0, |host| {
+                missing_gpus(plan.settings.host(&name), &host.hardware, &plan.settings.policy)
+            });
             let node_daemon = if state == HostState::Up { node_daemon::fault(&layout, &name)? } else { None };
             hosts.insert(
                 name,
@@ -219,22 +208,10 @@ impl Overview {
     fn tasks_of(&self, line: &Job) -> Option<plan::Job> {
         let job = self.plan.queue.jobs.get(&JobId(line.id)).filter(|_| line.places.is_empty())?;
         let mut waiting = job.waiting.clone();
-        if line.state.contains('h') && !job.new.is_held() {
+        if line.state.is_kept() && !job.new.is_held() {
             waiting.subtract(&self.plan.queue.unblocked(job));
         }
         Some(plan::Job { waiting, ..job.clone() })
-    }
-
-    /// `None` for a line that nothing blocks.
-    #[must_use]
-    pub fn blocker(&self, line: &Job) -> Option<Blocker> {
-        let mut job = line.state.contains('h').then(|| self.tasks_of(line))??;
-        if job.new.is_held() || job.waiting.iter().any(|place| job.held.contains(place)) {
-            return Some(Blocker::Hold);
-        }
-        let barred = self.plan.queue.standing(&job).barred;
-        job.waiting.subtract(&barred);
-        Some(if job.waiting.is_empty() { Blocker::FailedDependency } else { Blocker::Dependency })
     }
 
     /// Whether a line runs in a queue, or waits and has not ruled it out.
@@ -252,7 +229,9 @@ impl Overview {
     pub fn why_waiting(&self, line: &Job) -> Vec<String> {
         let Some(job) = self.tasks_of(line) else { return Vec::new() };
         match job.errors.values().next() {
-            Some(error) if line.state.contains('E') => vec![format!("in error state: {error}")],
+            Some(error) if line.state == State::Blocked(plan::Blocker::Error) => {
+                vec![format!("in error state: {error}")]
+            }
             _ if job.waiting.is_empty() => vec!["it is on its way to a host".to_owned()],
             _ => planner::explain(self.plan.world(), &job, local_time::short),
         }

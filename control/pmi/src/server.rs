@@ -2,15 +2,14 @@
 
 use std::io::{self, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::os::fd::AsRawFd;
-use std::os::unix::process::CommandExt;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
 use std::process::Command;
 use std::sync::{Arc, Weak};
 use std::thread::{self, JoinHandle};
 
 use parking_lot::Mutex;
-use rustix::io::FdFlags;
+
 use rustix::net::RecvFlags;
 
 use crate::link::Link;
@@ -97,28 +96,28 @@ impl Server {
         Ok(Server { shared, assembler: Mutex::default(), port })
     }
 
-    /// Gives a task its variables, and removes those of an outer step. Call it when the command has all other variables,
-    /// and drop the command after spawning it.
+    /// Gives a task its variables, and removes those of an outer step. Call it when the command has all other variables.
+    /// The task must inherit the descriptor that this may return.
     ///
     /// # Errors
     /// The step asks for PMIx, and libpmix cannot be loaded. Or the task's descriptor cannot be opened.
-    pub fn prepare(&self, rank: u32, command: &mut Command) -> io::Result<()> {
+    pub fn prepare(&self, rank: u32, command: &mut Command) -> io::Result<Option<OwnedFd>> {
         let names = command.get_envs().filter_map(|(name, _)| name.to_str());
         let inherited: Vec<String> = names.filter(|name| is_task_variable(name)).map(str::to_owned).collect();
         for name in inherited {
             command.env_remove(name);
         }
-        let Some(Port { address, .. }) = self.port else { return Ok(()) };
+        let Some(Port { address, .. }) = self.port else { return Ok(None) };
         let plan = &self.shared.link.plan;
         if plan.protocols == Protocols::Pmi2 {
-            return give_descriptor(plan, rank, address, command);
+            return give_descriptor(plan, rank, address, command).map(Some);
         }
         if plan.protocols == Protocols::Any {
             command.env("PMI_PORT", address.to_string());
             command.env("PMI_ID", rank.to_string());
             command.env(MPICH_PROTOCOL, "1");
         }
-        self.shared.pmix.prepare(rank, address, command).map_err(io::Error::other)
+        self.shared.pmix.prepare(rank, address, command).map(|()| None).map_err(io::Error::other)
     }
 
     /// Takes a message from the hub. It waits for no task.
@@ -228,8 +227,12 @@ impl Shared {
 }
 
 /// Connects the task in advance, as Slurm does. Some libraries use PMI-2 only if they find `PMI_FD`.
-#[allow(unsafe_code)]
-fn give_descriptor(plan: &Plan, rank: u32, address: SocketAddr, command: &mut Command) -> io::Result<()> {
+fn give_descriptor(
+    plan: &Plan,
+    rank: u32,
+    address: SocketAddr,
+    command: &mut Command,
+) -> io::Result<OwnedFd> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_nodelay(true)?;
     stream.write_all(wire::introduction(rank).as_bytes())?;
@@ -237,7 +240,5 @@ fn give_descriptor(plan: &Plan, rank: u32, address: SocketAddr, command: &mut Co
     command.env("PMI_RANK", rank.to_string());
     command.env("PMI_SIZE", plan.size().to_string());
     command.env("PMI_JOBID", format!("{}.{}", plan.job, plan.step));
-    // SAFETY: the closure makes one system call and allocates nothing, so it may run between fork and exec.
-    unsafe { command.pre_exec(move || Ok(rustix::io::fcntl_setfd(&stream, FdFlags::empty())?)) };
-    Ok(())
+    Ok(stream.into())
 }

@@ -11,10 +11,12 @@ use plan::config::size::Size;
 use plan::hardware::{Gpu, Hardware, Topology, known_gpus};
 use plan::planner::duration_s;
 use plan::request::{BindingMode, Overrides, is_default};
+use plan::slurm::SlurmJob;
 use plan::{Allocation, NewJob, Request, Share};
 use serde::{Deserialize, Serialize};
 
-use crate::submission::Spec;
+use crate::steps::host::Portion;
+use crate::submission::{Dialect, Spec};
 
 /// The limits that grow with the slots on a host.
 const PER_SLOT: [&str; 9] =
@@ -103,6 +105,12 @@ pub struct Grant {
     /// What the master's host calls its owner. Empty from a master of release 0.4.0.
     #[serde(skip_serializing_if = "is_default")]
     pub owner: String,
+    /// Its request and its options, if a command has changed them.
+    #[serde(skip_serializing_if = "is_default")]
+    pub reshaped: Option<Box<(Request, SlurmJob)>>,
+    /// For a heterogeneous job: each component's part of its hosts.
+    #[serde(skip_serializing_if = "is_default")]
+    pub components: Vec<Vec<Portion>>,
 }
 
 /// What `-binding` has given a run.
@@ -205,6 +213,7 @@ impl Grant {
                 cores_on_hosts: in_host_file.map(|share| share.cores.clone()).collect(),
             }
         });
+        let has_whole_hosts = allocation.shares.iter().any(|share| share.whole_slots > 0);
         let has_steps = new.slurm.is_some() || new.has_dialect;
         let for_steps = if has_steps { &allocation.shares[..] } else { &[] };
         let memory_on = |share: &Share| {
@@ -249,7 +258,13 @@ impl Grant {
             notify_s: queue.notify.as_secs(),
             checkpoint: saving(settings, &new.request),
             returns: 0,
-            whole_hosts: Vec::new(),
+            whole_hosts: allocation.shares.iter().filter(|_| has_whole_hosts).map(Share::cpu_count).collect(),
+            reshaped: new
+                .slurm
+                .as_ref()
+                .filter(|_| new.is_reshaped)
+                .map(|job| Box::new((Request::clone(&new.request), SlurmJob::clone(job)))),
+            components: Portion::of_components(allocation),
             name: Some(new.name.clone()),
             account: Some(new.account.clone()),
             overrides: new.overrides.clone(),
@@ -261,6 +276,13 @@ impl Grant {
         spec.name = self.name.clone().unwrap_or(std::mem::take(&mut spec.name));
         spec.account = self.account.clone().unwrap_or(std::mem::take(&mut spec.account));
         self.overrides.iter().for_each(|overrides| spec.apply(overrides));
+        if let (Some((request, job)), Some(Dialect::Slurm(slurm))) =
+            (self.reshaped.as_deref(), &mut spec.dialect)
+        {
+            *slurm = slurm.shaped_like(job);
+            spec.request = request.clone();
+            spec.slurm = Some(Box::new(job.clone()));
+        }
     }
 
     /// The smallest of some limits.
@@ -301,7 +323,7 @@ fn other_files(known: &[Gpu], found: &[Gpu], own: &[GrantedGpu]) -> Vec<String> 
 
 /// The value of one limit on the host of a share.
 fn limit(queue: &QueueConfig, request: &Request, share: Option<&Share>, name: &str) -> Option<u64> {
-    let slots = share.map_or(1, |share| share.slots);
+    let slots = share.map_or(1, Share::cpu_count);
     let times =
         |is_per_slot: bool| if is_per_slot && PER_SLOT.contains(&name) { u64::from(slots) } else { 1 };
     let own = request
@@ -310,8 +332,17 @@ fn limit(queue: &QueueConfig, request: &Request, share: Option<&Share>, name: &s
         .and_then(|value| amount(name, value))
         .map(|own| own.saturating_mul(times(!request.per_host.contains(name))));
     let is_by_gpu =
-        name == "h_vmem" && request.gpus.as_ref().is_some_and(|gpus| gpus.bytes_per_gpu.is_some());
-    let own = if is_by_gpu { share.map(Share::memory_bytes) } else { own };
+        |request: &Request| request.gpus.as_ref().is_some_and(|gpus| gpus.bytes_per_gpu.is_some());
+    let own = match name {
+        "h_vmem" if request.each_component().any(|own| !is_by_gpu(own) && !own.hard.contains_key(name)) => {
+            None
+        }
+        // Only the planner knows these amounts.
+        "h_vmem" if is_by_gpu(request) || request.takes_all_memory() || !request.components.is_empty() => {
+            share.map(Share::memory_bytes)
+        }
+        _ => own,
+    };
     let of_queue = queue
         .limits
         .get(name)

@@ -75,7 +75,7 @@ fn read_part(path: &Path, offset: u64, most: u64) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// The rotated files, the newest first. Compressed ones are among them, and have no lines.
+/// The rotated files, the newest first. Compressed ones are among them.
 pub fn rotated(layout: &Layout) -> Result<Vec<(PathBuf, Metadata)>> {
     let mut found = Vec::new();
     for name in disk::names(layout.root())? {

@@ -19,8 +19,9 @@
 //! | `master/active`, `master/step-down` | [`masters`] | master; administrator |
 //! | `config/*.toml` | [`editor`] | `qconf`, `brickyard node`, `brickyard user` |
 //!
-//! [`recover`] rebuilds the queue from snapshot and journal. [`view`] adds the hosts and the incoming files, and [`rows`]
-//! makes the lines of `qstat`. [`accounting`] finds the lines of jobs that are over, and [`outcomes`] says how they ended.
+//! [`recover`] rebuilds the queue from snapshot and journal. [`view`] adds the hosts and the incoming files. [`listing`]
+//! gives each task a state, and [`rows`] makes the lines of `qstat`.
+//! [`accounting`] finds the lines of jobs that are over, and [`outcomes`] says how they ended.
 //!
 //! 1. A reader needs no master. The view includes the user's submissions and commands that no master has taken yet.
 //! 2. Each file that programs exchange is sealed ([`files::sealed`]), with two exceptions: the journal has a checksum on
@@ -38,6 +39,7 @@ pub mod job_snapshots;
 pub mod journal;
 pub mod ledger;
 pub mod limits;
+pub mod listing;
 pub mod lists;
 pub mod local_time;
 pub mod mailbox;

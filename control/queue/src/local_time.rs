@@ -45,6 +45,31 @@ pub fn iso(ms: i64) -> String {
     local(ms.div_euclid(1000), "%Y-%m-%dT%H:%M:%S")
 }
 
+/// A moment in a format of `strftime`.
+pub fn formatted(seconds: i64, format: &str) -> String {
+    local(seconds, format)
+}
+
+/// A short form that depends on the distance from today, such as `Ystday 20:32`.
+pub fn relative(seconds: i64, now_s: i64) -> String {
+    let day =
+        |seconds| Timestamp::from_second(seconds).ok().map(|at| at.to_zoned_datetime(ZONE.clone()).date());
+    let days = day(seconds)
+        .zip(day(now_s))
+        .map_or(i64::MAX, |(day, today)| day.duration_since(today).as_hours() / 24);
+    local(
+        seconds,
+        match days {
+            -1 => "Ystday %H:%M",
+            0 => "%H:%M:%S",
+            1 => "Tomorr %H:%M",
+            2..=6 => "%a %H:%M",
+            -365..=365 => "%-d %b %H:%M",
+            _ => "%-d %b %Y",
+        },
+    )
+}
+
 /// Reads what [`iso`] writes, and returns milliseconds since 1970. The time of day may be shorter or missing.
 pub fn parse_iso(text: &str) -> Option<i64> {
     Some(text.parse::<DateTime>().ok()?.to_zoned_datetime(ZONE.clone()).ok()?.timestamp().as_millisecond())

@@ -143,9 +143,9 @@ impl QueuePaths for Layout {}
 /// The architectures that get a `bin/ARCH/qrsh`.
 const ARCHITECTURES: [&str; 3] = ["lx-amd64", "lx-arm64", "lx-other"];
 /// The commands in [`QueuePaths::slurm_bin`].
-pub const SLURM_COMMANDS: [&str; 12] = [
-    "sacct", "sacctmgr", "salloc", "sbatch", "scancel", "scontrol", "seff", "sinfo", "squeue", "srun",
-    "sshare", "sstat",
+pub const SLURM_COMMANDS: [&str; 15] = [
+    "sacct", "sacctmgr", "salloc", "sbatch", "sbcast", "scancel", "scontrol", "seff", "sinfo", "sprio",
+    "squeue", "sreport", "srun", "sshare", "sstat",
 ];
 
 /// The program's path differs between hosts, so the script takes it from the job's `BRICKYARD_PROGRAM`.

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 
 use files::clock::now_ms;
 use plan::planner::{self, Groups, Rank};
-use plan::{Job, NewJob, Phase, Ranges, Run, Share, Suspension, TaskId, TaskRange};
+use plan::{Blocker, Job, NewJob, Phase, Ranges, Run, Share, Suspension, TaskRange};
 
+use crate::listing::{self, State, Task};
 use crate::lists;
 use crate::view::{Hosts, View};
 
@@ -35,8 +36,10 @@ pub struct Row<'a> {
     pub run: Option<&'a Run>,
     /// The job's priority and tickets.
     pub rank: Rank,
+    /// Its state. Tasks that share their letters share a row, which has the state of the first.
+    pub state: State,
     /// The state's letters, such as `hqw`.
-    pub state: String,
+    pub letters: String,
     /// The time of submission, start or end, in milliseconds since 1970.
     pub at_ms: i64,
     /// `queue@host` of a running task.
@@ -51,10 +54,23 @@ pub struct Row<'a> {
 
 impl<'a> Row<'a> {
     /// A row without a run, a rank or a place.
-    pub fn new(kind: Kind, new: &'a NewJob, state: &str, tasks: String) -> Row<'a> {
-        let (state, slots) = (state.to_owned(), new.request.slots().0);
+    pub fn new(kind: Kind, new: &'a NewJob, state: State, letters: &str, tasks: String) -> Row<'a> {
+        let letters = letters.to_owned();
+        let slots = new.request.slots().0;
         let (run, rank, place) = Default::default();
-        Row { kind, new, run, rank, state, at_ms: new.submitted_ms, place, slots, is_master: true, tasks }
+        Row {
+            kind,
+            new,
+            run,
+            rank,
+            state,
+            letters,
+            at_ms: new.submitted_ms,
+            place,
+            slots,
+            is_master: true,
+            tasks,
+        }
     }
 
     /// A row for each of its hosts.
@@ -112,75 +128,87 @@ pub fn task_list(range: &TaskRange, intervals: impl Iterator<Item = (u64, u64)>)
     parts.join(",")
 }
 
-fn of_run<'a>(view: &View, new: &'a NewJob, task: TaskId, run: &'a Run) -> Row<'a> {
-    let tasks = new.array.map(|_| task.to_string()).unwrap_or_default();
+/// The letters of a run. `None` while it is shown as waiting.
+fn letters_of_run(task: &Task<'_>, run: &Run, now_ms: i64) -> Option<String> {
     let letter = match (run.suspension, run.phase) {
-        _ if run.hosts().any(|host| view.queue.down.contains(host)) => 'u',
+        _ if task.state == State::HostDown => 'u',
         _ if run.suspension_asked => 's',
         (Some(Suspension::Queue), _) => 'S',
         (Some(Suspension::Threshold), _) => 'T',
         (_, Phase::Running) => 'r',
-        (_, Phase::Transferring)
-            if run.deleting || now_ms().abs_diff(run.since_ms) > TRANSFER_SHOWN_AFTER_MS as u64 =>
-        {
-            't'
-        }
         (_, Phase::Transferring) => {
-            return Row::new(Kind::Pending, new, if run.restarts() > 0 { "Rq" } else { "qw" }, tasks);
+            (run.deleting || now_ms.abs_diff(run.since_ms) > TRANSFER_SHOWN_AFTER_MS as u64).then_some('t')?
         }
     };
-    let state = format!(
+    Some(format!(
         "{}{}{letter}",
         if run.deleting { "d" } else { "" },
-        if run.restarts() > 0 { "R" } else { "" }
-    );
-    Row {
-        run: Some(run),
-        at_ms: run.since_ms,
-        place: run.allocation.shares.first().map(|share| place(view, share)).unwrap_or_default(),
-        slots: run.allocation.slots(),
-        ..Row::new(Kind::Running, new, &state, tasks)
+        if task.is_restarted { "R" } else { "" }
+    ))
+}
+
+fn letters_of_waiting(task: &Task<'_>, new: &NewJob) -> &'static str {
+    match (task.state.is_kept(), task.is_restarted) {
+        _ if task.state == State::Blocked(Blocker::Error) => {
+            if new.is_held() {
+                "Ehqw"
+            } else {
+                "Eqw"
+            }
+        }
+        (false, false) => "qw",
+        (false, true) => "Rq",
+        (true, false) => "hqw",
+        (true, true) => "hRwq",
     }
 }
 
 /// The rows of one job that isn't over.
-fn of_job<'a>(view: &View, job: &'a Job, rows: &mut Vec<Row<'a>>) {
-    let (new, range) = (&job.new, job.new.tasks());
-    rows.extend(job.runs.iter().map(|(task, run)| of_run(view, new, *task, run)));
-    let free = if new.is_held() { Ranges::default() } else { view.queue.unblocked(job) };
-    let mut held = if free == job.waiting { Ranges::default() } else { job.waiting.clone() };
-    free.intervals().for_each(|(first, last)| held.remove_range(first, last));
-    let mut add = |state: &str, places: &Ranges| {
-        if !places.is_empty() {
-            let tasks = new.array.map(|_| task_list(&range, places.intervals())).unwrap_or_default();
-            rows.push(Row::new(Kind::Pending, new, state, tasks));
-        }
-    };
-    for (mut first_time, state, state_again) in [(free, "qw", "Rq"), (held, "hqw", "hRwq")] {
-        // Tasks that ran before are shown on their own.
-        let mut again = Ranges::default();
-        for place in job.restarted().filter_map(|task| range.index(task)) {
-            if first_time.remove(place) {
-                again.insert(place);
+fn of_job<'a>(view: &View, job: &'a Job, now_ms: i64, rows: &mut Vec<Row<'a>>) {
+    let new = &job.new;
+    let numbers =
+        |places: &Ranges| new.array.map(|array| task_list(&array, places.intervals())).unwrap_or_default();
+    let mut waiting: Vec<(&str, Task<'_>)> = Vec::new();
+    for task in listing::tasks_of(&view.queue, job, now_ms) {
+        let letters = letters_of_waiting(&task, new);
+        let Some(run) = task.run else {
+            match waiting.iter_mut().find(|(known, _)| *known == letters) {
+                Some((_, first)) => first.places.unite(&task.places),
+                None => waiting.push((letters, task)),
             }
-        }
-        add(state, &first_time);
-        add(state_again, &again);
+            continue;
+        };
+        rows.push(match letters_of_run(&task, run, now_ms) {
+            None => Row::new(Kind::Pending, new, State::Waiting, letters, numbers(&task.places)),
+            Some(letters) => Row {
+                run: Some(run),
+                at_ms: run.since_ms,
+                place: run.allocation.shares.first().map(|share| place(view, share)).unwrap_or_default(),
+                slots: run.allocation.slots(),
+                ..Row::new(Kind::Running, new, task.state, &letters, numbers(&task.places))
+            },
+        });
     }
-    let errors = job.errors.keys().filter_map(|task| range.index(*task)).map(|place| (place, place));
-    add(if new.is_held() { "Ehqw" } else { "Eqw" }, &Ranges::from(errors.collect::<Vec<_>>()));
+    rows.extend(
+        waiting
+            .into_iter()
+            .map(|(letters, task)| Row::new(Kind::Pending, new, task.state, letters, numbers(&task.places))),
+    );
 }
 
 /// The rows of some jobs: the running ones, and then the pending ones in the order of their turns.
 pub fn of_jobs<'a>(view: &'a View, jobs: impl Iterator<Item = &'a Job>) -> Vec<Row<'a>> {
     let mut rows = Vec::with_capacity(jobs.size_hint().1.unwrap_or(0));
-    jobs.for_each(|job| of_job(view, job, &mut rows));
+    let now_ms = now_ms();
+    jobs.for_each(|job| of_job(view, job, now_ms, &mut rows));
     let ranks: BTreeMap<_, _> = if rows.is_empty() {
         BTreeMap::new()
     } else {
         planner::ranks(view.world(&Hosts::new(), &Groups::new()))
     };
-    for row in rows.iter_mut().filter(|row| !row.state.contains(['h', 'E'])) {
+    for row in
+        rows.iter_mut().filter(|row| !row.state.is_kept() && row.state != State::Blocked(Blocker::Error))
+    {
         row.rank = ranks.get(&row.new.id).copied().unwrap_or_default();
     }
     rows.sort_by_cached_key(|row| {
@@ -228,7 +256,7 @@ mod tests {
         };
         let shown: Vec<String> = of_jobs(&view, view.queue.jobs.values())
             .iter()
-            .map(|row| format!("{} {}", row.state, row.tasks))
+            .map(|row| format!("{} {}", row.letters, row.tasks))
             .collect();
         assert_eq!(shown, ["r 1", "t 7", "qw 9-19:2", "Rq 3", "Eqw 5"]);
     }

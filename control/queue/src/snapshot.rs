@@ -13,7 +13,8 @@ use files::disk::{self, Disk};
 use files::layout::Layout;
 use files::sealed::{self, Kind};
 use files::{Error, Result, shown};
-use plan::allocation::{History, QueueSwitches};
+use plan::allocation::QueueSwitches;
+use plan::history::History;
 use plan::{Job, Queue, Ranges, Request};
 use serde::{Deserialize, Serialize};
 

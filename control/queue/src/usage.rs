@@ -5,10 +5,13 @@
 
 use std::collections::BTreeMap;
 
+use crate::message::HostStatus;
 use files::layout::Layout;
 use files::sealed::{self, Kind};
 use files::{Error, Result};
 use plan::accounting::GIB;
+use plan::config::settings::Settings;
+use plan::hardware::known_gpus;
 use plan::{Run, RunKey};
 use serde::{Deserialize, Serialize};
 
@@ -101,6 +104,27 @@ impl Reader {
         }
         Ok(parts.into_iter().reduce(Live::plus))
     }
+}
+
+/// The present utilization of a run's GPUs, in percent. `None` unless its hosts measure some. A MIG instance has no figure.
+pub fn gpu_busy<'a>(
+    settings: &Settings,
+    run: &Run,
+    status_of: impl Fn(&str) -> Option<&'a HostStatus>,
+) -> Option<f64> {
+    let mut figures = Vec::new();
+    for share in run.allocation.shares.iter().filter(|share| share.gpu_count() > 0) {
+        let Some(status) = status_of(&share.host) else { continue };
+        let found = &status.hardware.gpus;
+        let known = known_gpus(settings.host(&share.host), &status.hardware);
+        let figure = |place: u32| {
+            let number = known.get(place as usize).and_then(|gpu| gpu.place_among(found)).unwrap_or(place);
+            let has_mig = found.iter().any(|gpu| !gpu.uuid.is_empty());
+            status.details.gpus.iter().find(|gpu| gpu.index == number && !has_mig)?.used
+        };
+        figures.extend(share.gpus_among(known).into_iter().filter_map(figure));
+    }
+    (!figures.is_empty()).then(|| figures.iter().sum::<f64>() / figures.len() as f64)
 }
 
 #[cfg(test)]

@@ -6,6 +6,8 @@ pub const RUN: &str = "BRICKYARD_RUN";
 pub const STEPS: &str = "BRICKYARD_STEPS";
 /// Names the run's directory in the agent's spool. Only a job of Slurm's commands has it.
 pub const SLURM_SPOOL_DIR: &str = "BRICKYARD_SPOOL_DIR";
+/// Stands between the name of a variable and the number of a component of a heterogeneous job.
+pub const OF_COMPONENT: &str = "_HET_GROUP_";
 /// The job's working directory in the snapshot of `-snapshot`.
 pub const SNAPSHOT: &str = "BRICKYARD_SNAPSHOT";
 /// The variables that the shepherd expands in a job's paths.

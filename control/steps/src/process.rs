@@ -48,6 +48,8 @@ pub(super) struct Setup {
     /// The files by which it joins cgroups.
     pub cgroups: Arc<[File]>,
     pub cpus: Option<CpuSet>,
+    /// A further one that it inherits.
+    pub descriptor: Option<OwnedFd>,
 }
 
 /// Lets this process open as many files as it may, because each task and each stream takes several. The commands that it
@@ -70,7 +72,7 @@ fn warn_in_child(line: &[u8]) {
 
 #[allow(unsafe_code)]
 pub(super) fn spawn(mut command: Command, setup: Setup) -> io::Result<Process> {
-    let Setup { terminal, files, umask, is_tied, cgroups, cpus } = setup;
+    let Setup { terminal, files, umask, is_tied, cgroups, cpus, descriptor } = setup;
     let file_limit = FILE_LIMIT.get().copied();
     // SAFETY: the closure makes only system calls and allocates nothing, so it may run between fork and exec.
     unsafe {
@@ -82,6 +84,9 @@ pub(super) fn spawn(mut command: Command, setup: Setup) -> io::Result<Process> {
             }
             if cpus.as_ref().is_some_and(|cpus| rustix::thread::sched_setaffinity(None, cpus).is_err()) {
                 warn_in_child(b"warning: a task can't be bound to its CPUs\n");
+            }
+            if let Some(descriptor) = &descriptor {
+                rustix::io::fcntl_setfd(descriptor, rustix::io::FdFlags::empty())?;
             }
             if let Some(mask) = umask {
                 rustix::process::umask(Mode::from_raw_mode(mask));

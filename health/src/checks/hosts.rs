@@ -162,7 +162,7 @@ pub(super) fn check(seen: &Observation, thresholds: &Thresholds) -> Option<Repor
     let has_stopped = count(HostState::Stopped) > 0;
     if up == 0
         && (has_stopped || report.findings.is_empty())
-        && overview.jobs.iter().any(|job| job.state == "qw")
+        && overview.jobs.iter().any(|job| job.state == queue::listing::State::Waiting)
     {
         // An elastic queue may be about to switch a host on.
         let severity = if has_stopped { Severity::Critical } else { Severity::Warning };

@@ -75,6 +75,9 @@ pub struct Task {
     pub variables: BTreeMap<String, String>,
     /// The files of its standard input, output and error. `None` connects one to the client.
     pub files: [Option<String>; 3],
+    /// Its own command, in a step that has none for all tasks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub words: Vec<String>,
     /// The host's CPUs to which it is bound. Empty means no binding.
     #[serde(skip)]
     pub cpus: Vec<u32>,

@@ -178,7 +178,7 @@ impl Pmix {
         let setup = Setup { plan: self.link.plan.clone(), library, directory, key };
         process.socket.set_read_timeout(Some(START_WITHIN))?;
         let ready = channel::write(&process.socket, &setup).and_then(|()| channel::read(&process.socket));
-        let ready = ready.map_err(|error| io::Error::other(failure(&log, &error)))?;
+        let ready: channel::Ready = ready.map_err(|error| io::Error::other(failure(&log, &error)))?;
         process.socket.set_read_timeout(None)?;
 
         let socket = process.socket.clone();
@@ -198,7 +198,7 @@ impl Pmix {
         let connections = self.connections.clone();
         let is_stopping = self.is_stopping.clone();
         process.threads.push(thread::Builder::new().spawn(move || {
-            let error = follow(&socket, &link, &connections, &orders);
+            let error = follow(&socket, &link, &connections, &orders, ready.major_version);
             if !is_stopping.load(Ordering::SeqCst) {
                 link.fail(&format!("the PMIx server has ended: {}", failure(&log, &error)));
             }
@@ -213,14 +213,20 @@ fn follow(
     link: &Link,
     connections: &Connections,
     orders: &Sender<Option<Order>>,
+    major_version: u32,
 ) -> io::Error {
     loop {
         let order = match channel::read(socket) {
             Err(error) => return error,
             Ok(Report::Init { rank }) => {
-                if let Err(reason) = link.program_started(rank) {
-                    link.fail(&reason);
-                }
+                match link.program_started(rank) {
+// Its first fence would never complete.
+Ok(2..) if major_version < 4 && link.plan.size() > 1 => link.fail(&format!(
+"libpmix {major_version} serves only one MPI program in a step: call srun for each, or install libpmix 4 or later"
+)),
+Ok(_) => {}
+Err(reason) => link.fail(&reason),
+}
                 None
             }
             Ok(Report::Finalize { rank }) => {

@@ -36,6 +36,7 @@ enum Awaited {
     Release { rank: u32 },
     Fence(Fence),
     Data { rank: u32 },
+    Log,
 }
 
 enum Callback {
@@ -104,6 +105,7 @@ pub fn start(
     module[2] = abort as _;
     module[3] = fence as _;
     module[4] = direct_modex as _;
+    module[17] = log as _;
     module[19] = job_control as _;
     // SAFETY: these are the places and the types in `pmix_server_module_t`.
     unsafe { library.start(module, settings) }
@@ -246,6 +248,26 @@ extern "C" fn direct_modex(
             Pending { awaited: Awaited::Data { rank }, callback: Callback::Exchange(done), context };
         host.ask(&Report::ToHub(Content::Fetch { rank, asker: host.place }), pending)
     })
+}
+
+/// Open MPI 5 passes its messages to this function, and prints them itself if that fails. Without the function it is told
+/// that all is well.
+extern "C" fn log(
+    _asker: *const Proc,
+    _entries: *const c_void,
+    _: usize,
+    _infos: *const c_void,
+    _: usize,
+    done: Option<OnDone>,
+    context: *mut c_void,
+) {
+    let pending = Pending { awaited: Awaited::Log, callback: Callback::Done(done), context };
+    with_host(|host| {
+        host.pending.lock().push(pending);
+        SUCCESS
+    });
+    // The library holds a lock until this call returns, and takes it again for the answer.
+    std::thread::spawn(|| HOST.get().map(|host| host.answer(&Awaited::Log, NOT_SUPPORTED, Vec::new())));
 }
 
 /// The library handles the registration of files for removal itself, but only if this function exists.

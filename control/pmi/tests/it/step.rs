@@ -87,10 +87,13 @@ impl Step<'_> {
             for (host, server) in plan.hosts.iter().zip(&servers) {
                 for &rank in &host.ranks {
                     let mut command = self.command(dir, &host.name, rank, script);
-                    if let Err(error) = server.prepare(rank, &mut command) {
-                        outcome.error = error.to_string();
-                        outcome.code = 1;
-                        continue;
+                    match server.prepare(rank, &mut command) {
+                        Ok(descriptor) => pass_on(descriptor, &mut command),
+                        Err(error) => {
+                            outcome.error = error.to_string();
+                            outcome.code = 1;
+                            continue;
+                        }
                     }
                     let mut child = command.spawn().unwrap();
                     groups.push(Pid::from_child(&child));
@@ -168,4 +171,13 @@ fn follow(
             }
         }
     }
+}
+
+#[allow(unsafe_code)]
+fn pass_on(descriptor: Option<std::os::fd::OwnedFd>, command: &mut Command) {
+    let Some(descriptor) = descriptor else { return };
+    // SAFETY: the closure makes one system call and allocates nothing, so it may run between fork and exec.
+    unsafe {
+        command.pre_exec(move || Ok(rustix::io::fcntl_setfd(&descriptor, rustix::io::FdFlags::empty())?))
+    };
 }

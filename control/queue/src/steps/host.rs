@@ -1,17 +1,23 @@
 //! Turns a step's places on a host into the CPUs and GPUs of its tasks. Only that host knows what is behind the places.
 
+use std::collections::BTreeMap;
+use std::ops::Range;
+
 use ha::stream::{Start, Step, Task};
 use plan::hardware::Cpu;
+use plan::request::is_default;
 use plan::steps::binding::{self, CpuBind, CpuOptions, GpuBind, JobGpu, Level};
-use plan::{Ranges, RunKey};
+use plan::{Allocation, Ranges, RunKey, Share};
 use serde::{Deserialize, Serialize};
 
 /// Has the [`Shares`] of a job.
 pub const SHARES: &str = "BRICKYARD_SHARES";
 /// Has the job's [`HostShare`].
 pub const HOST_SHARE: &str = "BRICKYARD_HOST_SHARE";
-/// Lists the GPUs that a process may use. AMD's runtime counts it within the job's `ROCR_VISIBLE_DEVICES`.
+/// Lists the GPUs that a process may use. AMD's HIP counts it within [`VISIBLE_AMD_GPUS`].
 pub const VISIBLE_GPUS: &str = "CUDA_VISIBLE_DEVICES";
+/// The same for all programs on AMD's GPUs.
+pub const VISIBLE_AMD_GPUS: &str = "ROCR_VISIBLE_DEVICES";
 
 /// What a job has on each of its hosts, besides CPUs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,6 +33,50 @@ pub struct Shares {
     pub gpus: Vec<u32>,
     /// Its memory; 0 means no limit.
     pub memory_bytes: Vec<u64>,
+    /// For a heterogeneous job: what each component has of the hosts.
+    #[serde(skip_serializing_if = "is_default")]
+    pub components: Vec<Vec<Portion>>,
+}
+
+/// What a component of a heterogeneous job has on one host. Other components may have the rest.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Portion {
+    /// The host's name.
+    pub host: String,
+    /// The slots that it has asked for.
+    pub slots: u32,
+    /// Its places among the job's CPUs there.
+    pub cpus: Range<u32>,
+    /// The number of the job's CPUs there.
+    pub all_cpus: u32,
+    /// Its places among the job's GPUs there.
+    pub gpus: Vec<u32>,
+    /// 0 means no limit.
+    pub memory_bytes: u64,
+}
+
+impl Portion {
+    /// Those of each component. Empty for an ordinary job.
+    pub fn of_components(allocation: &Allocation) -> Vec<Vec<Portion>> {
+        let mut taken: BTreeMap<String, u32> = BTreeMap::new();
+        let mut portion = |own: &Share| {
+            let all = allocation.shares.iter().find(|share| share.host == own.host).unwrap_or(own);
+            let taken = taken.entry(own.host.clone()).or_default();
+            let first = std::mem::replace(taken, *taken + own.cpu_count());
+            Portion {
+                host: own.host.clone(),
+                slots: own.slots,
+                cpus: first..*taken,
+                all_cpus: all.cpu_count(),
+                gpus: (0..)
+                    .zip(all.gpus())
+                    .filter_map(|(place, gpu)| own.gpus().contains(gpu).then_some(place))
+                    .collect(),
+                memory_bytes: own.memory_bytes(),
+            }
+        };
+        allocation.components.iter().map(|shares| shares.iter().map(&mut portion).collect()).collect()
+    }
 }
 
 /// What a job has on the host of a process.
@@ -35,13 +85,20 @@ pub struct HostShare {
     /// The number, core, socket and NUMA node of each CPU. Empty if the job is not bound.
     cpus: Vec<[u32; 4]>,
     gpus: Vec<JobGpu>,
+    /// The names of the GPUs are entries of [`VISIBLE_AMD_GPUS`].
+    #[serde(default)]
+    is_amd: bool,
 }
 
 impl HostShare {
     /// Keeps the order of the GPUs, and sorts the CPUs so that near ones are neighbours.
-    pub fn new(mut cpus: Vec<Cpu>, gpus: Vec<JobGpu>) -> HostShare {
+    pub fn new(mut cpus: Vec<Cpu>, gpus: Vec<JobGpu>, is_amd: bool) -> HostShare {
         cpus.sort_by_key(|cpu| (cpu.socket, cpu.node, cpu.core, cpu.id));
-        HostShare { cpus: cpus.iter().map(|cpu| [cpu.id, cpu.core, cpu.socket, cpu.node]).collect(), gpus }
+        HostShare {
+            cpus: cpus.iter().map(|cpu| [cpu.id, cpu.core, cpu.socket, cpu.node]).collect(),
+            gpus,
+            is_amd,
+        }
     }
 
     fn cpus(&self) -> Vec<Cpu> {
@@ -107,7 +164,7 @@ pub fn bind(start: &mut Start) {
     let Some(share) = decode::<HostShare>(start.environment.get(HOST_SHARE)) else { return };
     let cpus = bind_cpus(step, &placement, &share.cpus());
     if !share.gpus.is_empty() {
-        bind_gpus(step, &placement, &share.gpus, &cpus);
+        bind_gpus(step, &placement, &share, &cpus);
     }
 }
 
@@ -153,11 +210,11 @@ fn bind_cpus(step: &mut Step, placement: &Placement, job: &[Cpu]) -> Vec<Vec<Cpu
     division.tasks
 }
 
-fn bind_gpus(step: &mut Step, placement: &Placement, job: &[JobGpu], cpus: &[Vec<Cpu>]) {
+fn bind_gpus(step: &mut Step, placement: &Placement, share: &HostShare, cpus: &[Vec<Cpu>]) {
     let binding = &placement.binding;
     let is_own = |place: u64| placement.gpus.as_ref().is_none_or(|places| places.contains(place));
     let own: Vec<JobGpu> =
-        job.iter().zip(0..).filter(|(_, place)| is_own(*place)).map(|(gpu, _)| gpu.clone()).collect();
+        share.gpus.iter().zip(0..).filter(|(_, place)| is_own(*place)).map(|(gpu, _)| gpu.clone()).collect();
     step.variables.insert("SLURM_STEP_GPUS".into(), joined(own.iter().map(|gpu| gpu.number)));
     step.variables.insert("SLURM_GPUS_ON_NODE".into(), own.len().to_string());
     // A step that asks for nothing keeps the list that the script has set.
@@ -168,11 +225,19 @@ fn bind_gpus(step: &mut Step, placement: &Placement, job: &[JobGpu], cpus: &[Vec
     warn(step, division.warning);
     for (Task { variables, notice, .. }, places) in step.tasks.iter_mut().zip(division.tasks) {
         let names = joined(places.iter().map(|place| &own[*place].name));
+        let numbers = joined(places.iter().map(|place| own[*place].number));
         if binding.shows_gpus {
-            let numbers = joined(places.iter().map(|place| own[*place].number));
             notice.push_str(&format!("gpu-bind: local_list={names}; global_list={numbers}\n"));
         }
-        variables.insert(VISIBLE_GPUS.into(), names);
+        if matches!(binding.gpus, GpuBind::PerTask(_)) {
+            variables.insert("SLURM_STEP_GPUS".into(), numbers);
+        }
+        if share.is_amd {
+            variables.insert(VISIBLE_AMD_GPUS.into(), names);
+            variables.insert(VISIBLE_GPUS.into(), joined(0..places.len()));
+        } else {
+            variables.insert(VISIBLE_GPUS.into(), names);
+        }
     }
 }
 
@@ -187,7 +252,8 @@ mod tests {
         let gpus = (0..3u32).map(|place| JobGpu { name: place.to_string(), number: place + 4, node: None });
         let tasks = (0..2).map(|rank| Task { rank, ..Task::default() }).collect();
         let mut start = Start {
-            environment: [(HOST_SHARE.to_owned(), encode(&HostShare::new(cpus, gpus.collect())))].into(),
+            environment: [(HOST_SHARE.to_owned(), encode(&HostShare::new(cpus, gpus.collect(), false)))]
+                .into(),
             step: Some(Step { tasks, placement: Some(encode(placement)), ..Step::default() }),
             ..Start::default()
         };

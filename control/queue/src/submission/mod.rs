@@ -18,6 +18,7 @@ use files::layout::Layout;
 use files::sealed::{self, Kind};
 use files::user_key::UserKey;
 use files::{Error, Result, shown, users};
+use plan::record::Editable;
 use plan::request::{Notes, Overrides, Waits, is_default};
 use plan::slurm::{SlurmJob, TASK_NUMBER_MAX};
 use plan::{JobId, NewJob, Ranges, Request, TaskRange};
@@ -141,6 +142,9 @@ pub struct Spec {
     /// What the submitter's host calls the submitter. Release 0.4.0 neither writes nor reads it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub submitter: String,
+    /// The group to which the submitter had changed, as with `newgrp`. Each host checks that the user belongs to it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub group: Option<String>,
 }
 
 /// The other scheduler whose directives a script has, and what its variables need.
@@ -179,6 +183,18 @@ pub struct Slurm {
     pub is_cyclic: bool,
 }
 
+impl Slurm {
+    /// The same with the numbers of tasks and CPUs of other options.
+    pub fn shaped_like(&self, job: &SlurmJob) -> Slurm {
+        Slurm {
+            tasks: job.tasks,
+            tasks_per_node: job.tasks_per_node,
+            cpus_per_task: job.cpus_per_task,
+            ..self.clone()
+        }
+    }
+}
+
 /// The options of a PBS script that its variables depend on.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pbs {
@@ -209,6 +225,24 @@ impl Spec {
     /// See [`NewJob::full_name`].
     pub fn full_name(&self) -> &str {
         self.slurm.as_ref().map_or(&self.name, |slurm| slurm.full_name(&self.name))
+    }
+
+    /// What options can set.
+    pub fn editable(&mut self, uid: u32) -> Editable<'_> {
+        let Spec { id, array, name, account, priority, task_limit, rerun, request, waits, notes, .. } = self;
+        Editable {
+            id: *id,
+            uid,
+            array: *array,
+            name,
+            account,
+            priority,
+            task_limit,
+            rerun,
+            request,
+            waits,
+            notes,
+        }
     }
 
     /// The reverse of [`Spec::job`], for what `qalter` can change.
@@ -260,6 +294,13 @@ impl Spec {
         }
         if self.slurm.is_some() && self.tasks().last > TASK_NUMBER_MAX {
             return Some(format!("the tasks of a Slurm job may have numbers up to {TASK_NUMBER_MAX}"));
+        }
+        if self
+            .group
+            .as_ref()
+            .is_some_and(|name| !(1..=256).contains(&name.len()) || name.contains(char::is_control))
+        {
+            return Some("the name of its group must have 1 to 256 bytes, and no control character".into());
         }
         if self.command.as_ref().is_some_and(String::is_empty) {
             return Some("the command is empty".into());
@@ -382,7 +423,7 @@ impl Spec {
             name: self.name.clone(),
             owner,
             uid,
-            group,
+            group: self.group.clone().unwrap_or(group),
             submitted_ms: self.submitted_ms,
             array: self.array,
             omitted: self.omitted.clone(),
@@ -400,6 +441,7 @@ impl Spec {
             slurm: self.slurm.clone(),
             first_task_number: None,
             has_dialect: self.dialect.is_some(),
+            is_reshaped: false,
         }
     }
 }

@@ -37,8 +37,8 @@ pub(super) struct Cleanup {
     steps: Option<JoinHandle<()>>,
     /// The jobs in the queue whose submission may still be in their claim.
     pub unspooled: BTreeSet<JobId>,
-    /// The jobs that have ended since the last pass began.
-    dropped: Vec<JobId>,
+    /// The jobs that have ended, and whose submission no pass has been told to remove.
+    pub ended: Vec<JobId>,
     pub job_snapshots: JobSnapshots,
     /// The last pass.
     pass: Option<JoinHandle<(Sweeper, Outcome)>>,
@@ -54,16 +54,10 @@ impl Cleanup {
             steps_due: now + FIRST_STEPS_AFTER,
             steps: None,
             unspooled: BTreeSet::new(),
-            dropped: Vec::new(),
+            ended: Vec::new(),
             job_snapshots: JobSnapshots::new(now),
             pass: None,
         })
-    }
-
-    /// Leaves the submission of a job that is over to the next pass.
-    pub fn drop_job(&mut self, job: JobId) {
-        self.unspooled.remove(&job);
-        self.dropped.push(job);
     }
 
     pub fn is_sweeping(&self) -> bool {
@@ -142,7 +136,8 @@ impl Master {
     /// Removes the variables of the jobs that are over, and unfinished files.
     fn sweep_variables(&mut self) -> Result<()> {
         let mut names = files::disk::names(&self.layout.variables())?;
-        names.retain(|name| !name.parse().is_ok_and(|job| self.queue.jobs.contains_key(&JobId(job))));
+        let needed = self.queue.with_submission(now_ms());
+        names.retain(|name| !name.parse().is_ok_and(|job| needed.contains(&JobId(job))));
         names.iter().try_for_each(|name| self.discard(&self.layout.variables().join(name)))
     }
 
@@ -153,13 +148,17 @@ impl Master {
             self.sweep_variables()?;
             self.separate_quotas();
         }
+        let revivable = self.queue.revivable(now_ms());
+        self.cleanup.ended.retain(|job| !self.queue.jobs.contains_key(job));
+        let dropped: Vec<JobId> = self.cleanup.ended.extract_if(.., |job| !revivable.contains(job)).collect();
+        dropped.iter().for_each(|job| _ = self.cleanup.unspooled.remove(job));
         let pass = Pass {
             now,
             rollbacks: self.rollbacks,
             used: self.queue.accepted.clone(),
             closed: self.closed.ranges(),
             unspooled: self.cleanup.unspooled.clone(),
-            dropped: std::mem::take(&mut self.cleanup.dropped),
+            dropped,
             jobs: has_streams.then(|| self.queue.jobs.keys().copied().collect()),
             vm_leftovers: has_machines.then(|| self.vm_leftovers()).transpose()?,
         };
@@ -233,7 +232,7 @@ mod tests {
             let mut master = Master::for_test(&layout, files::disk::Disk::default()).unwrap();
             let job = JobId(7);
             std::fs::write(layout.spooled(job), "submission").unwrap();
-            master.cleanup.drop_job(job);
+            master.cleanup.ended.push(job);
             let flags = rustix::fs::XattrFlags::empty();
             rustix::fs::setxattr(layout.root(), files::rollback::COUNT, count.as_bytes(), flags).unwrap();
             master.sweep(Instant::now()).unwrap();

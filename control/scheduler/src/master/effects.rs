@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use files::clock::now_ms;
 use files::{Result, disk};
 use ha::contender;
 use plan::config::queues::QueueConfig;
 use plan::hardware::Hardware;
-use plan::{Effect, Job, JobId, Run, RunKey, Share};
+use plan::{Effect, Job, JobId, Run, RunKey};
 use queue::grant::Grant;
 use queue::mailbox;
 use queue::message::{Assignment, LOCK_SUFFIX, QueueView};
@@ -21,7 +22,7 @@ impl Master {
         for effect in effects {
             match effect {
                 Effect::Fence(key, host) => self.fence(key, &host)?,
-                Effect::Drop(job) => self.cleanup.drop_job(job),
+                Effect::Drop(job) => self.cleanup.ended.push(job),
                 Effect::Assign(_, host)
                 | Effect::Order(_, host, _)
                 | Effect::Withdraw(_, host)
@@ -38,17 +39,12 @@ impl Master {
         let on_host =
             self.settings.queue_index(&removed.name).map(|index| self.settings.queue_on(index, host));
         let queue = on_host.as_deref().unwrap_or(&removed);
-        let all_slots = |share: &Share| {
-            let fixed = self.settings.host(&share.host).and_then(|host| host.slots);
-            fixed.or(self.hosts.status(&share.host).map(|status| status.slots)).unwrap_or(0).max(share.slots)
-        };
-        let has_whole_hosts = job.new.slurm.is_some() && job.new.request.is_exclusive();
         let unknown = Hardware::default();
         let hardware = self.hosts.status(host).map_or(&unknown, |status| &status.hardware);
         let grant = Grant {
             returns: run.returns,
             owner: job.new.owner.clone(),
-            whole_hosts: run.allocation.shares.iter().filter(|_| has_whole_hosts).map(all_slots).collect(),
+
             task_number: job.new.task_numbers().and_then(|numbers| numbers.of(key.task)),
             ..Grant::new(&self.settings, queue, &job.new, &run.allocation, host, hardware)
         };
@@ -102,14 +98,16 @@ impl Master {
     /// The spool has what is accepted and nothing else, before anything is assigned again: an agent reads a submission as soon as it
     /// sees an assignment. `every_job_ends_once_whatever_crashes_where`
     fn clean_up_spool(&mut self) -> Result<()> {
+        let needed = self.queue.with_submission(now_ms());
         let mut spooled = BTreeSet::new();
         for name in disk::names(&self.layout.spool())? {
             match name.parse().map(JobId) {
-                Ok(job) if self.queue.jobs.contains_key(&job) => _ = spooled.insert(job),
+                Ok(job) if needed.contains(&job) => _ = spooled.insert(job),
                 _ => self.discard(&self.layout.spool().join(name))?,
             }
         }
-        self.cleanup.unspooled.extend(self.queue.jobs.keys().filter(|job| !spooled.contains(job)));
+        self.cleanup.unspooled.extend(needed.difference(&spooled));
+        self.cleanup.ended.extend(needed.iter().filter(|job| !self.queue.jobs.contains_key(job)));
         Ok(())
     }
 }

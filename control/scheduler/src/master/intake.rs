@@ -38,6 +38,7 @@ fn job_named_by(command: &Command) -> Option<JobId> {
         | Command::Suspend { job, .. }
         | Command::Signal { job, .. }
         | Command::LimitTime { job, .. }
+        | Command::Revive { job, .. }
         | Command::Reschedule { job, .. } => Some(*job),
         Command::Alter(new) => Some(new.id),
         Command::Switch { .. } => None,

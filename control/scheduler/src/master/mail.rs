@@ -3,6 +3,8 @@
 //! An array of `sbatch` gets one message at its first start and one at its last end, unless it asks for more
 //! (`an_array_of_sbatch_gets_mail_as_a_whole`).
 
+use std::ops::Range;
+
 use monitor::mail::Letter;
 use plan::config::mail::is_mail_address;
 use plan::config::settings::Settings;
@@ -23,6 +25,7 @@ fn event_of(exit: &Exit, verdict: &Verdict) -> Event {
         Verdict::Done if matches!(exit.failed, 0 | failed::EPILOG) => {
             ("Complete", if exit.exit_status == 0 { "e" } else { "ef" })
         }
+        Verdict::Done if matches!(exit.limit(), Some("h_rt" | "s_rt")) => ("Aborted", "aeft"),
         Verdict::Done | Verdict::Lost => ("Aborted", "aef"),
         Verdict::Deleted => ("Killed", "aef"),
         Verdict::Requeued => ("Rescheduled", if exit.unbegun { "" } else { "a" }),
@@ -93,6 +96,28 @@ pub(super) fn letters(record: &Record, queue: &Queue, settings: &Settings) -> Ve
     letters
 }
 
+/// The messages about the runs that have reached a part of their time limit within a period.
+pub(super) fn before_time_limits(queue: &Queue, settings: &Settings, period_ms: &Range<i64>) -> Vec<Letter> {
+    let mut letters = Vec::new();
+    for job in queue.running() {
+        for tenths in job.new.notes.mail_at.chars().filter_map(|letter| letter.to_digit(10)) {
+            let is_due = |(_, run): &(RunKey, &Run)| {
+                let after_ms =
+                    run.allocation.duration_s.map(|limit_s| limit_s.saturating_mul(u64::from(tenths) * 100));
+                run.phase == Phase::Running
+                    && after_ms
+                        .is_some_and(|ms| period_ms.contains(&run.since_ms.saturating_add_unsigned(ms)))
+            };
+            let word = format!("Reached {tenths}0% of time limit");
+            let due = job.runs_among(None).filter(is_due);
+            letters.extend(
+                due.map(|(key, run)| letter(settings, &job.new, (key, run), &word, Some(run.since_ms), None)),
+            );
+        }
+    }
+    letters
+}
+
 fn letter(
     settings: &Settings,
     new: &NewJob,
@@ -156,6 +181,24 @@ mod tests {
             bench.apply(record);
         }
         written.into_iter().map(|letter| letter.subject).collect()
+    }
+
+    #[test]
+    fn each_part_of_the_time_limit_gives_one_message() {
+        let mut bench = Bench::with_hosts(&[], &[("n", 1)]);
+        let mut new = bench.job(0, "h_rt=100");
+        new.notes.mail_at = "59t".into();
+        bench.submit(new);
+        let key = bench.dispatch()[0];
+        bench.apply(bench.queue.report_started(key, 0).unwrap());
+        let subjects = |second: i64| {
+            let letters =
+                before_time_limits(&bench.queue, &bench.settings, &(second * 1000..second * 1000 + 1000));
+            letters.into_iter().map(move |letter| format!("{second}: {}", letter.subject))
+        };
+        let expected =
+            ["50: Job 1 (job1) Reached 50% of time limit", "90: Job 1 (job1) Reached 90% of time limit"];
+        assert_eq!(Vec::from_iter((0..120).flat_map(subjects)), expected);
     }
 
     #[test]

@@ -26,6 +26,7 @@ mod outbox;
 mod outcomes;
 mod owners;
 mod process;
+mod progress;
 mod provider;
 mod quotas;
 mod rebuild;
@@ -136,6 +137,7 @@ pub(crate) struct Master {
     /// The mount makes each change of a name durable at once, because this process has a guarded lock.
     is_guarded: bool,
     streaks: offers::Streaks,
+    progress: progress::Progress,
     /// When the last two submissions were accepted.
     last_submissions: [Option<Instant>; 2],
     /// Something has changed since the last planning pass.
@@ -190,6 +192,7 @@ impl Master {
             has_more_reports: false,
             is_guarded: false,
             streaks: offers::Streaks::default(),
+            progress: progress::Progress::new(),
             last_submissions: [None; 2],
             needs_plan: true,
             next_announcement: now,
@@ -256,6 +259,7 @@ impl Master {
         }
         self.check_hosts(now)?;
         self.name_owners()?;
+        self.note_progress();
         self.clean_up(now)?;
         // Start times and loads change without a record.
         self.needs_plan = true;

@@ -118,6 +118,7 @@ fn describe(record: &Record) -> String {
         | Record::Held { job, .. }
         | Record::Cleared { job, .. }
         | Record::OwnerNamed { job, .. } => format!("job {job} was modified"),
+        Record::Revived { job, .. } => format!("job {job} was queued again"),
         Record::EndedOn { key, host, .. } => format!("run {key} ended on {host}"),
         Record::SuspensionAsked { .. } | Record::Suspended { .. } => "a run was suspended or resumed".into(),
         Record::Taken { host, .. } => format!("{host} took runs"),

@@ -71,8 +71,9 @@ impl Master {
     }
 
     /// Ends a live run on one host. On its last host it gets its accounting line.
-    pub(super) fn end_run(&mut self, key: RunKey, host: &str, exit: Exit) -> Result<()> {
+    pub(super) fn end_run(&mut self, key: RunKey, host: &str, mut exit: Exit) -> Result<()> {
         let Some((job, run)) = self.queue.live(key) else { return Ok(()) };
+        exit.usage.gpu_busy = self.progress.gpu_busy(key);
         let breaks_queue = matches!(exit.failed, failed::PROLOG | failed::EPILOG).then(|| {
             tracing::warn!(run = %key, host, reason = exit.reason, "the queue is in error state on this host");
             let share = run.allocation.shares.iter().find(|share| share.host == host);

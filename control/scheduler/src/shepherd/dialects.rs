@@ -1,8 +1,10 @@
 //! The variables that scripts for Slurm and PBS expect.
 
+use std::collections::BTreeMap;
+
 use plan::steps::binding::JobGpu;
 use queue::grant::GrantedGpu;
-use queue::steps::host::{self, HOST_SHARE, HostShare, SHARES, Shares, VISIBLE_GPUS};
+use queue::steps::host::{self, HOST_SHARE, HostShare, SHARES, Shares, VISIBLE_AMD_GPUS, VISIBLE_GPUS};
 use queue::submission::{Dialect, Pbs, Slurm};
 
 use super::{gpus, scratch};
@@ -36,8 +38,7 @@ pub(super) fn for_srun(work: &Work, slurm: &Slurm) -> Variables {
     let append = slurm.append.then(|| ("SLURM_OPEN_MODE", "a".to_owned()));
     let overcommit = overcommits(work).then(|| ("SLURM_OVERCOMMIT", "1".to_owned()));
     let written = work.spec.slurm.as_ref().and_then(|job| job.options.get("distribution"));
-    let order =
-        written.filter(|order| order.contains(':')).cloned().or(slurm.is_cyclic.then(|| "cyclic".into()));
+    let order = written.cloned().or(slurm.is_cyclic.then(|| "cyclic".into()));
     [steps]
         .into_iter()
         .chain(append)
@@ -59,12 +60,14 @@ fn shares(work: &Work) -> Variables {
             .gpus
             .as_ref()
             .and_then(|gpus| gpus.kind.clone())
-            .filter(|_| !request.is_exclusive()),
+            .filter(|_| !request.is_exclusive() && request.components.is_empty()),
         gpus: grant.gpus_on_hosts.clone(),
         memory_bytes: grant.memory_on_hosts.clone(),
+        components: grant.components.clone(),
     };
-    let names =
-        gpus::variables(grant).into_iter().find(|(name, _)| *name == VISIBLE_GPUS).unwrap_or_default().1;
+    let mut lists = BTreeMap::from_iter(gpus::variables(grant));
+    let is_amd = lists.contains_key(VISIBLE_AMD_GPUS);
+    let names = lists.remove(if is_amd { VISIBLE_AMD_GPUS } else { VISIBLE_GPUS }).unwrap_or_default();
     let describe = |(name, granted): (&str, &GrantedGpu)| JobGpu {
         name: name.to_owned(),
         number: granted.number,
@@ -73,7 +76,7 @@ fn shares(work: &Work) -> Variables {
     let own_gpus = names.split_terminator(',').zip(&grant.gpus).map(describe).collect();
     let mut cpus = grant.topology.cpus();
     cpus.retain(|cpu| grant.cpus.contains(&cpu.id));
-    vec![(SHARES, host::encode(&all)), (HOST_SHARE, host::encode(&HostShare::new(cpus, own_gpus)))]
+    vec![(SHARES, host::encode(&all)), (HOST_SHARE, host::encode(&HostShare::new(cpus, own_gpus, is_amd)))]
 }
 
 fn overcommits(work: &Work) -> bool {
@@ -89,14 +92,19 @@ pub(super) fn ranks(work: &Work) -> Vec<(String, u32)> {
     let mut hosts = work.hosts();
     match &work.spec.dialect {
         Some(Dialect::Slurm(slurm)) => {
+            // A job on whole hosts that names no number of tasks has as many as fit.
+            if slurm.tasks.or(slurm.tasks_per_node).is_none() {
+                hosts.iter_mut().zip(&work.grant.whole_hosts).for_each(|((_, slots), all)| *slots = *all);
+            }
             hosts.iter_mut().for_each(|(_, slots)| *slots /= slurm.cpus_per_task.unwrap_or(1).max(1));
             let room: u32 = hosts.iter().map(|(_, ranks)| ranks).sum();
             let count = hosts.len() as u32;
-            let extra = if overcommits(work) { slurm.tasks.unwrap_or(room).saturating_sub(room) } else { 0 };
+            let tasks = slurm.tasks.or(slurm.tasks_per_node.map(|each| each * count)).unwrap_or(room);
+            let extra = if overcommits(work) { tasks.saturating_sub(room) } else { 0 };
             for ((_, ranks), place) in hosts.iter_mut().zip(0..) {
                 *ranks += extra / count + u32::from(place < extra % count);
             }
-            for _ in slurm.tasks.unwrap_or(room)..room {
+            for _ in tasks..room {
                 hosts.iter_mut().map(|(_, ranks)| ranks).max().into_iter().for_each(|most| *most -= 1);
             }
         }

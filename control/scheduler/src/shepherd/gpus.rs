@@ -4,9 +4,7 @@
 //! 2. The libraries count only the GPUs that they can open. A job with denied devices therefore has numbers from 0.
 
 use queue::grant::{Grant, GrantedGpu};
-
-const CUDA: &str = "CUDA_VISIBLE_DEVICES";
-const ROCM: &str = "ROCR_VISIBLE_DEVICES";
+use queue::steps::host::{VISIBLE_AMD_GPUS as ROCM, VISIBLE_GPUS as CUDA};
 
 /// The host's numbers of a job's GPUs. `None` if it has none.
 pub(super) fn host_numbers(grant: &Grant) -> Option<String> {

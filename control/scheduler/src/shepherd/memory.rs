@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use files::watch::POLL;
 use ha::descendants;
 use ha::process_tree::signal_all;
+use ha::sample::Sampler;
 use rustix::process::Signal;
 
 use super::cgroup::{Counters, OutOfMemory};
@@ -28,22 +29,12 @@ const MARGIN_KIB: i64 = 512;
 /// The time between the first two samples. It doubles each time.
 const FIRST_GAP: Duration = Duration::from_millis(1);
 
-/// The text of a `status` file in `/proc`. It is empty if the process has ended.
-fn status(path: &str) -> String {
-    // The name of a process need not be UTF-8.
-    String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned()
-}
-
-/// A size in such a text; 0 if unknown.
-fn kib(status: &str, key: &str) -> i64 {
-    status
-        .lines()
-        .find_map(|line| line.strip_prefix(key)?.trim().strip_suffix(" kB")?.parse().ok())
-        .unwrap_or(0)
+fn kib(bytes: u64) -> i64 {
+    (bytes >> 10).cast_signed()
 }
 
 fn own() -> i64 {
-    kib(&status("/proc/self/status"), "VmHWM:")
+    kib(Sampler::own().memory().peak)
 }
 
 /// Reports this stage's peak memory to the shepherd.
@@ -111,7 +102,7 @@ impl Words {
 /// The largest process seen so far.
 #[derive(Debug)]
 pub(super) struct MemorySampler {
-    seen_kib: i64,
+    seen_bytes: u64,
     next: Instant,
     gap: Duration,
     /// A process that has more memory of its own is killed.
@@ -125,7 +116,7 @@ impl MemorySampler {
     /// Nothing was seen yet. `dir` is the run's directory.
     pub fn new(dir: &Path, limit_bytes: Option<u64>) -> MemorySampler {
         let (next, meter) = (Instant::now(), Meter::new(dir));
-        MemorySampler { seen_kib: 0, next, gap: FIRST_GAP, limit_bytes, has_killed: false, meter }
+        MemorySampler { seen_bytes: 0, next, gap: FIRST_GAP, limit_bytes, has_killed: false, meter }
     }
 
     /// What is known of a job without a cgroup.
@@ -143,30 +134,28 @@ impl MemorySampler {
         if !self.wait().is_zero() {
             return;
         }
-        let (processes, mut private_kib, mut shared_kib) = (descendants::descendants_seen(), 0, 0);
-        let bytes = |kib: i64| u64::try_from(kib).unwrap_or(0) * 1024;
+        let processes = descendants::descendants_seen();
+        let mut private = 0;
+        let mut shared = 0;
         for pid in &processes {
-            let status = status(&format!("/proc/{}/status", pid.as_raw_nonzero()));
-            if self
-                .limit_bytes
-                .is_some_and(|limit| bytes(kib(&status, "RssAnon:") + kib(&status, "RssShmem:")) > limit)
-            {
+            let memory = Sampler::of(*pid).memory();
+            if self.limit_bytes.is_some_and(|limit| memory.anonymous + memory.shared > limit) {
                 signal_all(&[*pid], Signal::KILL);
                 self.has_killed = true;
             }
-            self.seen_kib = self.seen_kib.max(kib(&status, "VmHWM:"));
-            private_kib += kib(&status, "RssAnon:");
+            self.seen_bytes = self.seen_bytes.max(memory.peak);
+            private += memory.anonymous;
             // The processes of a job mostly map the same files and the same shared memory.
-            shared_kib = shared_kib.max(kib(&status, "RssFile:") + kib(&status, "RssShmem:"));
+            shared = shared.max(memory.files + memory.shared);
         }
-        self.meter.note(bytes(private_kib + shared_kib), bytes(self.seen_kib), processes);
+        self.meter.note(private + shared, self.seen_bytes, processes);
         self.next = Instant::now() + self.gap;
         self.gap = (self.gap * 2).min(POLL);
     }
 
     /// What is accounted for, where the kernel says `kernel_kib` of all that were waited for.
     pub fn verdict(&self, kernel_kib: i64, words: &Words) -> i64 {
-        judge(kernel_kib, own().max(words.stage_kib().unwrap_or(0)), self.seen_kib)
+        judge(kernel_kib, own().max(words.stage_kib().unwrap_or(0)), kib(self.seen_bytes))
     }
 }
 

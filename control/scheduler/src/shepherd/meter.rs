@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use files::disk::Disk;
 use files::sealed;
+use ha::sample::Sampler;
 use plan::Usage;
 use plan::accounting::GIB;
 use queue::usage::{self, Live};
@@ -22,9 +23,6 @@ use super::processes;
 
 const FIRST_REPORT_AFTER: Duration = Duration::from_secs(2);
 const REPORT_EVERY: Duration = Duration::from_secs(4);
-/// The unit of the times in `/proc`, on every architecture that Brickyard runs on.
-const TICKS_PER_S: f64 = 100.0;
-
 /// The I/O of the reporting threads that have ended. The kernel counts it together with that of ended children.
 static REPORTERS_IO: AtomicU64 = AtomicU64::new(0);
 
@@ -88,55 +86,28 @@ impl Meter {
 }
 
 fn report(dir: &Path, live: Live, mean_gib: f64, processes: &[Pid]) {
-    let (ended, of) =
-        (processes::usage(), |pid: &Pid| PathBuf::from(format!("/proc/{}", pid.as_raw_nonzero())));
-    let ticks: u64 = processes.iter().map(|pid| cpu_ticks(&read(&of(pid).join("stat")))).sum();
-    let cpu_s = ended.utime_s + ended.stime_s + ticks as f64 / TICKS_PER_S;
-    let io_bytes = io_of_ended() + processes.iter().map(|pid| io_of(&of(pid))).sum::<u64>();
+    let ended = processes::usage();
+    let samplers = || processes.iter().copied().map(Sampler::of);
+    let cpu_ms: u64 = samplers().map(|process| process.cpu_time().ms()).sum();
+    let cpu_s = ended.utime_s + ended.stime_s + cpu_ms as f64 / 1000.0;
+    let io_bytes = io_of_ended() + samplers().map(io_of).sum::<u64>();
     let live = Live { cpu_s, memory_gib_s: mean_gib * cpu_s, io_bytes, ..live };
     let written = sealed::seal_json(usage::USAGE, &live)
         .and_then(|bytes| Disk::default().publish_unsynced(dir, usage::FILE, &bytes, 0o644));
     if let Err(error) = written {
         tracing::debug!(%error, "the usage is not reported");
     }
-    REPORTERS_IO.fetch_add(io_of(Path::new("/proc/thread-self")), Ordering::Relaxed);
+    REPORTERS_IO.fetch_add(io_of(Sampler::own_thread()), Ordering::Relaxed);
 }
 
-/// Empty for a process that has ended. The name of a process need not be UTF-8.
-fn read(path: &Path) -> String {
-    String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned()
-}
-
-/// The CPU time of a process and of the children that it has waited for.
-fn cpu_ticks(stat: &str) -> u64 {
-    // The name can hold any character.
-    let fields = stat.rsplit_once(')').map_or("", |(_, fields)| fields).split_whitespace();
-    fields.skip(11).take(4).filter_map(|ticks| ticks.parse::<u64>().ok()).sum()
-}
-
-/// The bytes that a process or a thread has read and written. `dir` is its directory in `/proc`.
-fn io_of(dir: &Path) -> u64 {
-    let bytes =
-        |line: &str| line.strip_prefix("rchar: ").or(line.strip_prefix("wchar: "))?.parse::<u64>().ok();
-    read(&dir.join("io")).lines().filter_map(bytes).sum()
+fn io_of(process: Sampler) -> u64 {
+    process.io().iter().sum()
 }
 
 /// The I/O of the children that this process has waited for.
 fn io_of_ended() -> u64 {
-    let all = io_of(Path::new("/proc/self"));
-    let threads = std::fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
+    let all = io_of(Sampler::own());
     all.saturating_sub(
-        threads.map(|thread| io_of(&thread.path())).sum::<u64>() + REPORTERS_IO.load(Ordering::Relaxed),
+        Sampler::own().threads().map(io_of).sum::<u64>() + REPORTERS_IO.load(Ordering::Relaxed),
     )
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn no_process_name_changes_the_cpu_time() {
-        assert_eq!(cpu_ticks("7 (a) R 9 9 9) S 1 7 7 0 -1 4194304 90 0 0 0 100 20 3 4 20 0 1 0 5"), 127);
-        assert_eq!(cpu_ticks(""), 0);
-    }
 }

@@ -19,6 +19,7 @@
 
 mod binding;
 pub(crate) mod cgroup;
+mod components;
 mod dialects;
 mod dir_watch;
 pub(crate) mod environment;

@@ -119,11 +119,10 @@ pub(super) fn variables(work: &Work, slurm: &Slurm) -> Variables {
         set(&["SLURM_JOB_ACCOUNT"], account.clone());
     }
     let asked = LIMIT_MEMORY.into_iter().find(|name| spec.request.hard.contains_key(*name));
-    let memory =
-        asked.zip(grant.memory_limit()).map(|(name, bytes)| match spec.request.per_host.contains(name) {
-            true => ("SLURM_MEM_PER_NODE", Some(bytes >> 20)),
-            false => ("SLURM_MEM_PER_CPU", Some((bytes >> 20) / u64::from(slots[own].max(1)))),
-        });
+    let memory = asked.map(|name| {
+        let mib = spec.request.amount(name).map(|bytes| bytes >> 20).filter(|mib| *mib > 0);
+        (if spec.request.per_host.contains(name) { "SLURM_MEM_PER_NODE" } else { "SLURM_MEM_PER_CPU" }, mib)
+    });
     let optional = [
         ("SLURM_CPUS_PER_TASK", slurm.cpus_per_task.map(u64::from)),
         ("SLURM_NTASKS_PER_NODE", slurm.tasks_per_node.map(u64::from)),
@@ -224,9 +223,12 @@ pub(super) fn environment(
         ("BRICKYARD_ROOT", work.root.clone()),
         ("BRICKYARD_PROGRAM", environment::program()),
     ];
-    let batch = work.spec.stream.is_none().then(|| ("ENVIRONMENT", "BATCH".to_owned()));
+    // This process becomes the script.
+    let of_batch = [("ENVIRONMENT", "BATCH".to_owned()), ("SLURM_TASK_PID", std::process::id().to_string())];
+    let batch = of_batch.into_iter().filter(|_| work.spec.stream.is_none());
     let all = own.into_iter().chain(batch).chain(variables(work, slurm)).chain(granted(work));
     env.extend(all.map(|(name, value)| (name.to_owned(), value)));
+    super::components::add_variables(work, slurm, &mut env);
     // It would name the directory of the job that has submitted this one.
     env.remove(environment::SPOOL_DIR);
     // A job of `qsub` has these. They would keep Open MPI from using `srun`.

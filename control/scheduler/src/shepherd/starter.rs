@@ -90,7 +90,7 @@ pub(super) fn main(dir: &Path, role: Option<Role>) -> u8 {
 
 fn enter(dir: &Path, role: Option<Role>, supervisor: &mut Option<File>) -> Result<Infallible, Refusal> {
     let role = role.ok_or_else(|| before("this stage has no role".into()))?;
-    let (work, _) = super::read_work(dir).map_err(|e| before(e.to_string()))?;
+    let (mut work, _) = super::read_work(dir).map_err(|e| before(e.to_string()))?;
     let script = (role == Role::Job && work.spec.command.is_none()).then(|| super::script_path(dir));
     let script = script.map(|path| path.read_link().unwrap_or(path));
     // Opened while we still may: the spool's parents needn't be open to the user.
@@ -108,6 +108,7 @@ fn enter(dir: &Path, role: Option<Role>, supervisor: &mut Option<File>) -> Resul
     let cwd = work.spec.cwd.clone().unwrap_or_else(|| work.person.home.clone());
     let mut places =
         JobPaths { cwd, spool: text(dir), tmpdir: text(&scratch::path(&work)), ..JobPaths::default() };
+    let default = chosen_group(&work)?.map(|gid| std::mem::replace(&mut work.person.gid, gid));
     let hook = role.hook(&work);
     let other_user = hook.and_then(split_user);
     let ranked = if other_user.is_some() { oom::drop_protection() } else { oom::set(oom::JOB) };
@@ -127,9 +128,10 @@ fn enter(dir: &Path, role: Option<Role>, supervisor: &mut Option<File>) -> Resul
         rlimits::add_grant(&mut limits, &work.grant, membership.has_limits, work.spec.slurm.is_some());
     }
     rlimits::raise(&limits).map_err(cant_limit)?;
+
     let machine = work.grant.machine.as_deref().filter(|_| role == Role::Job);
-    let group = machine.and_then(|_| vm::qemu::kvm_group());
-    users::become_user(&work.person.name, work.person.uid, work.person.gid, group).map_err(before)?;
+    let groups = machine.and_then(|_| vm::qemu::kvm_group()).into_iter().chain(default);
+    users::become_user(&work.person.name, work.person.uid, work.person.gid, groups).map_err(before)?;
     // The job must die with its shepherd, or it would run without occupying a slot. A change of user clears this
     // setting, so it comes afterwards.
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))
@@ -179,6 +181,17 @@ fn enter(dir: &Path, role: Option<Role>, supervisor: &mut Option<File>) -> Resul
         Err(exec(&mut command, supervisor.as_ref()))
     };
     begin().map_err(|refusal| Refusal { away: mount.was_interrupted(), ..refusal })
+}
+
+/// The group to which the user had changed at the submission. Nothing but this host's user database proves the right to it.
+fn chosen_group(work: &Work) -> Result<Option<u32>, Refusal> {
+    let Some(group) = &work.spec.group else { return Ok(None) };
+    let spool::User { name, uid, gid, .. } = &work.person;
+    let chosen =
+        users::number_of_group(group).filter(|chosen| *uid == 0 || users::is_in_group(name, *gid, *chosen));
+    chosen
+        .map(Some)
+        .ok_or_else(|| before(format!("{name} does not belong to the group {group} on {}", work.host)))
 }
 
 /// The umask of the processes that run as the job's user.

@@ -7,6 +7,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use ha::cgroup::{Cgroup, entrance};
 use ha::process_tree::remove_cgroup;
 
 /// Has those directories, separated by colons.
@@ -19,26 +20,26 @@ const MAKE_TRIES: u32 = 100;
 
 /// The cgroups of one step. Dropping this kills their processes, and removes them.
 #[derive(Debug)]
-pub struct Cgroup {
-    pub(super) dirs: Vec<PathBuf>,
+pub struct StepCgroup {
+    pub(super) cgroup: Cgroup,
     /// The files by which a new process joins.
     pub(super) members: Arc<[File]>,
     _alive: File,
 }
 
 /// `None` if another process has the lock, or the cgroup is gone.
-fn lock(parents: &[PathBuf], name: &str) -> Option<Cgroup> {
+fn lock(parents: &[PathBuf], name: &str) -> Option<StepCgroup> {
     let dirs: Vec<PathBuf> = parents.iter().map(|parent| parent.join(name)).collect();
     let alive = File::open(dirs.first()?).ok()?;
-    (alive.try_lock().is_ok() && dirs[0].exists()).then(|| Cgroup {
-        dirs,
+    (alive.try_lock().is_ok() && dirs[0].exists()).then(|| StepCgroup {
+        cgroup: Cgroup { dirs },
         members: Arc::default(),
         _alive: alive,
     })
 }
 
 /// The cgroups whose runners were killed.
-pub fn abandoned(parents: &[PathBuf]) -> impl Iterator<Item = Cgroup> {
+pub fn abandoned(parents: &[PathBuf]) -> impl Iterator<Item = StepCgroup> {
     let entries =
         parents.first().and_then(|parent| fs::read_dir(parent).ok()).into_iter().flatten().flatten();
     let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
@@ -49,7 +50,7 @@ fn make_dir(dir: &Path) -> io::Result<()> {
     fs::DirBuilder::new().mode(MODE).create(dir)
 }
 
-fn make_locked(parents: &[PathBuf], number: u32) -> io::Result<Cgroup> {
+fn make_locked(parents: &[PathBuf], number: u32) -> io::Result<StepCgroup> {
     let first = parents.first().ok_or(ErrorKind::NotFound)?;
     for attempt in 0..MAKE_TRIES {
         let name =
@@ -65,38 +66,17 @@ fn make_locked(parents: &[PathBuf], number: u32) -> io::Result<Cgroup> {
     Err(ErrorKind::ResourceBusy.into())
 }
 
-impl Cgroup {
+impl StepCgroup {
     /// `memory_bytes` is its limit, or 0.
-    pub(super) fn make(parents: &[PathBuf], number: u32, memory_bytes: u64) -> io::Result<Cgroup> {
-        let mut cgroup = make_locked(parents, number)?;
-        cgroup.dirs.iter().skip(1).try_for_each(|dir| make_dir(dir))?;
+    pub(super) fn make(parents: &[PathBuf], number: u32, memory_bytes: u64) -> io::Result<StepCgroup> {
+        let mut own = make_locked(parents, number)?;
+        own.cgroup.dirs.iter().skip(1).try_for_each(|dir| make_dir(dir))?;
         if memory_bytes > 0 {
-            cgroup.limit(&memory_bytes.to_string())?;
+            own.cgroup.limit_memory(memory_bytes)?;
         }
-        // In version 1 the file `tasks` spares a process with one thread a wait for the whole kernel.
-        let open = |dir: &PathBuf| {
-            let open = |name| File::options().write(true).open(dir.join(name));
-            open("tasks").or_else(|_| open("cgroup.procs"))
-        };
-        cgroup.members = cgroup.dirs.iter().map(open).collect::<io::Result<_>>()?;
-        Ok(cgroup)
-    }
-
-    fn limit(&self, bytes: &str) -> io::Result<()> {
-        // Each version has its own files, and those for swap can be missing.
-        let settings = [
-            ("memory.max", bytes),
-            ("memory.swap.max", "0"),
-            ("memory.limit_in_bytes", bytes),
-            ("memory.memsw.limit_in_bytes", bytes),
-        ];
-        let mut result = Err(ErrorKind::Unsupported.into());
-        for (name, value) in settings {
-            if let Some(path) = self.dirs.iter().map(|dir| dir.join(name)).find(|path| path.exists()) {
-                result = Ok(fs::write(path, value)?);
-            }
-        }
-        result
+        let open = |dir: &PathBuf| File::options().write(true).open(entrance(dir));
+        own.members = own.cgroup.dirs.iter().map(open).collect::<io::Result<_>>()?;
+        Ok(own)
     }
 
     /// Kills its processes, and removes it. The first directory goes last, so that the others can still be found.
@@ -104,11 +84,11 @@ impl Cgroup {
     /// # Errors
     /// Processes remain after two seconds.
     pub fn remove(&self) -> io::Result<()> {
-        self.dirs.iter().rev().try_for_each(|dir| remove_cgroup(dir))
+        self.cgroup.dirs.iter().rev().try_for_each(|dir| remove_cgroup(dir))
     }
 }
 
-impl Drop for Cgroup {
+impl Drop for StepCgroup {
     fn drop(&mut self) {
         if let Err(error) = self.remove() {
             tracing::debug!(%error, "the shepherd tries again to remove the step's cgroup");
@@ -128,7 +108,7 @@ mod tests {
         let live = make_locked(&parents, 0)?;
         assert_eq!(abandoned(&parents).count(), 1);
         let left = parents.each_ref().map(|parent| parent.read_dir().map_or(9, Iterator::count));
-        assert_eq!((left, &live.dirs[0]), ([1, 0], &parents[0].join("step.0.1")));
+        assert_eq!((left, &live.cgroup.dirs[0]), ([1, 0], &parents[0].join("step.0.1")));
         Ok(())
     }
 }

@@ -10,7 +10,7 @@ use std::process::Command;
 use rustix::process::{Pid, Signal};
 use rustix::thread::CpuSet;
 
-use super::Services;
+use super::{Services, own_pid};
 use crate::process::{self, Process, Setup, signal};
 use crate::tie::Tie;
 use ha::stream::{Frame, Start, Step, Task};
@@ -69,15 +69,17 @@ pub(super) fn start_all(
         if !task.notice.is_empty() {
             report(task.rank, Frame::Errors(task.notice.clone().into_bytes()));
         }
-        let (program, args) =
-            start.words.split_first().ok_or_else(|| Fault::new("there is no command".into()))?;
+        let (program, args) = start
+            .words
+            .split_first()
+            .or(task.words.split_first())
+            .ok_or_else(|| Fault::new("there is no command".into()))?;
         let mut command = Command::new(locate(program, directory, &start.environment));
         command.args(args).current_dir(directory).env_clear().envs(&start.environment).env("PWD", directory);
         command.envs(&step.variables).envs(&task.variables);
         services.display.iter().for_each(|display| display.prepare(&mut command));
-        if let Some(server) = &services.mpi {
-            server.prepare(task.rank, &mut command).map_err(|error| Fault::new(error.to_string()))?;
-        }
+        let prepared = services.mpi.as_ref().map(|server| server.prepare(task.rank, &mut command));
+        let descriptor = prepared.transpose().map_err(|error| Fault::new(error.to_string()))?.flatten();
         let setup = Setup {
             terminal: start.terminal.filter(|_| task.rank == 0),
             files: files?,
@@ -85,14 +87,17 @@ pub(super) fn start_all(
             is_tied: true,
             cgroups: services.cgroup.as_ref().map(|cgroup| cgroup.members.clone()).unwrap_or_default(),
             cpus: cpu_set(&task.cpus),
+            descriptor,
         };
         let untied = |error| Fault::new(format!("can't tie the task to its step: {error}"));
         let tie = Tie::new().map_err(untied)?;
         // Slurm's exit code is the number of the error.
-        let mut process = process::spawn(command, setup).map_err(|error| Fault {
-            code: error.raw_os_error().unwrap_or(1),
-            text: format!("execve(): {program}: {error}"),
-        })?;
+        let mut process = own_pid::announcing(&command, "SLURM_TASK_PID")
+            .and_then(|command| process::spawn(command, setup))
+            .map_err(|error| Fault {
+                code: error.raw_os_error().unwrap_or(1),
+                text: format!("execve(): {program}: {error}"),
+            })?;
         let group = Pid::from_child(&process.child);
         if let Err(error) = tie.bind(group) {
             signal(group, Signal::KILL);

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::{Path, PathBuf};
+
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError, SyncSender};
 use std::time::{Duration, Instant};
@@ -15,7 +15,9 @@ use parking_lot::Mutex;
 use rustix::process::Pid;
 
 use super::Running;
-use super::cgroup::Cgroup;
+use super::cgroup::StepCgroup;
+use ha::cgroup::Cgroup;
+use ha::sample::{CpuTime, Sampler};
 use ha::stream::{Frame, Step, Usage};
 
 /// The time before the first sample. It doubles up to `SAMPLE_EVERY`.
@@ -24,9 +26,6 @@ const SAMPLE_EVERY: Duration = Duration::from_secs(1);
 /// The least and the most time between two reports. Between them it is a tenth of the step's age.
 const REPORT_AT_MOST_EVERY: Duration = Duration::from_secs(3);
 const REPORT_AT_LEAST_EVERY: Duration = Duration::from_secs(30);
-/// The unit of the times in `/proc` and in `cpuacct.stat`.
-const TICK_MS: u64 = 10;
-
 /// The figures of a task with its descendants.
 #[derive(Debug, Clone, Copy, Default)]
 struct Figures {
@@ -50,38 +49,25 @@ impl Figures {
     }
 }
 
-/// Empty if the file is gone. The name of a process need not be UTF-8.
-fn read(path: &Path) -> String {
-    String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned()
-}
-
-/// The number after `key` at the beginning of a line; 0 without one.
-fn number(text: &str, key: &str) -> u64 {
-    text.lines().find_map(|line| line.strip_prefix(key)?.split_whitespace().next()?.parse().ok()).unwrap_or(0)
-}
-
 /// The present figures of a process and its descendants.
 fn sample(task: Pid) -> Figures {
     let mut sum = Figures::default();
-    let mut open = vec![task.as_raw_pid().to_string()];
-    while let Some(pid) = open.pop() {
-        let dir = Path::new("/proc").join(pid);
-        let [stat, status, io] = ["stat", "status", "io"].map(|name| read(&dir.join(name)));
-        // Its own times, and then those of the children that it has waited for.
-        let fields = stat.rsplit_once(')').map_or("", |(_, fields)| fields).split_whitespace();
-        let ticks: Vec<u64> = fields.skip(11).take(4).filter_map(|ticks| ticks.parse().ok()).collect();
+    let mut open = vec![Sampler::of(task)];
+    while let Some(process) = open.pop() {
+        let CpuTime { user_ms, system_ms } = process.cpu_time();
+        let [read_bytes, written_bytes] = process.io();
+        let memory = process.memory();
+        let anonymous_bytes = memory.anonymous + memory.shared;
         let own = Figures {
-            user_ms: ticks.iter().step_by(2).sum::<u64>() * TICK_MS,
-            system_ms: ticks.iter().skip(1).step_by(2).sum::<u64>() * TICK_MS,
-            rss_bytes: number(&status, "VmRSS:") << 10,
-            anonymous_bytes: (number(&status, "RssAnon:") + number(&status, "RssShmem:")) << 10,
-            read_bytes: number(&io, "rchar:"),
-            written_bytes: number(&io, "wchar:"),
+            user_ms,
+            system_ms,
+            rss_bytes: anonymous_bytes + memory.files,
+            anonymous_bytes,
+            read_bytes,
+            written_bytes,
         };
         sum.merge(own, u64::saturating_add);
-        for thread in std::fs::read_dir(dir.join("task")).into_iter().flatten().flatten() {
-            open.extend(read(&thread.path().join("children")).split_whitespace().map(str::to_owned));
-        }
+        open.extend(process.children());
     }
     sum
 }
@@ -98,7 +84,8 @@ struct State {
 #[derive(Debug)]
 struct Shared {
     state: Mutex<State>,
-    cgroups: Vec<PathBuf>,
+    /// It has no directory on a host without cgroups.
+    cgroup: Cgroup,
     /// `None` for a client that wants no usage.
     reports: Option<SyncSender<Frame>>,
 }
@@ -112,13 +99,8 @@ impl Shared {
         self.state().peaks.entry(rank).or_default().merge(figures, u64::max);
     }
 
-    /// A number in a file of the step's cgroups. Each version has its own files.
-    fn counter(&self, file: &str, key: &str) -> u64 {
-        self.cgroups.iter().map(|dir| number(&read(&dir.join(file)), key)).max().unwrap_or(0)
-    }
-
     fn has_victim(&self) -> bool {
-        ["memory.events", "memory.oom_control"].iter().any(|file| self.counter(file, "oom_kill ") > 0)
+        self.cgroup.victims() > 0
     }
 
     /// Sends the usage, unless the last report is sent.
@@ -129,11 +111,7 @@ impl Shared {
         let mut sum = Figures::default();
         state.peaks.values().for_each(|peak| sum.merge(*peak, u64::saturating_add));
         // A cgroup also counts the processes that have left their parents.
-        let counted = |of_v2, of_v1| {
-            self.counter("cpu.stat", of_v2) / 1000 + self.counter("cpuacct.stat", of_v1) * TICK_MS
-        };
-        let user_ms = counted("user_usec ", "user ");
-        let system_ms = counted("system_usec ", "system ");
+        let CpuTime { user_ms, system_ms } = self.cgroup.cpu_time();
         if user_ms + system_ms > sum.user_ms + sum.system_ms {
             sum = Figures { user_ms, system_ms, ..sum };
         }
@@ -188,12 +166,12 @@ impl Meter {
     pub fn start(
         step: &Step,
         tasks: &[Running],
-        cgroup: Option<&Cgroup>,
+        cgroup: Option<&StepCgroup>,
         reports: &SyncSender<Frame>,
     ) -> Meter {
         let shared = Arc::new(Shared {
             state: Mutex::default(),
-            cgroups: cgroup.map(|cgroup| cgroup.dirs.clone()).unwrap_or_default(),
+            cgroup: cgroup.map(|own| own.cgroup.clone()).unwrap_or_default(),
             reports: step.reports_usage.then(|| reports.clone()),
         });
         let (stop, stopped) = mpsc::channel();
@@ -203,11 +181,7 @@ impl Meter {
         if let Err(error) = std::thread::Builder::new().spawn(move || sampler.watch(&pids, limit, &stopped)) {
             tracing::debug!(%error, "the step's usage is known only at its end");
         }
-        Meter {
-            shared,
-            own_bytes: number(&read(Path::new("/proc/self/status")), "VmHWM:") << 10,
-            _stop: stop,
-        }
+        Meter { shared, own_bytes: Sampler::own().memory().peak, _stop: stop }
     }
 
     /// Waits for a task without collecting it, notes its usage, and returns the frame of its end.

@@ -10,6 +10,8 @@ pub mod cgroup;
 mod input;
 mod launch;
 mod meter;
+#[allow(unsafe_code)]
+mod own_pid;
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -24,7 +26,7 @@ pub use launch::open_output;
 
 use super::process::{self, Output, signal};
 use super::x11::Display;
-use cgroup::Cgroup;
+use cgroup::StepCgroup;
 use ha::stream::{Frame, Start, Step};
 use input::Feeder;
 use launch::{Fault, Launched};
@@ -33,7 +35,7 @@ use meter::Meter;
 /// What the tasks of a step share on a host.
 #[derive(Default)]
 struct Services {
-    cgroup: Option<Cgroup>,
+    cgroup: Option<StepCgroup>,
     mpi: Option<pmi::Server>,
     display: Option<Display>,
 }
@@ -55,7 +57,7 @@ impl Services {
         // A container can hide the cgroups. The meter enforces the limit then.
         let make = |parents: &String| {
             let made =
-                Cgroup::make(&Vec::from_iter(std::env::split_paths(parents)), number, step.memory_bytes);
+                StepCgroup::make(&Vec::from_iter(std::env::split_paths(parents)), number, step.memory_bytes);
             made.inspect_err(|error| tracing::debug!(%error, "the step has no cgroup")).ok()
         };
         Ok(Services {
@@ -137,7 +139,7 @@ pub fn run(start: &Start, orders: impl IntoIterator<Item = Frame>, reports: &Syn
                 if running.fetch_sub(1, Ordering::SeqCst) == 1 {
                     signal_all(Signal::KILL);
                     meter.report_last();
-                    if let Some(Err(error)) = cgroup.map(Cgroup::remove) {
+                    if let Some(Err(error)) = cgroup.map(StepCgroup::remove) {
                         report(
                             rank,
                             error_line(&format!("processes of the step have not ended yet: {error}")),

@@ -4,7 +4,7 @@ use commands::report::{ENDED_MAX, ENDS, Search, Task};
 use files::units::duration;
 use health::Seen;
 use monitor::now_s;
-use monitor::overview::{Blocker, Job, Overview};
+use monitor::overview::{Job, Overview};
 
 use super::{Context, Params, UNKNOWN, job, note_problem};
 use crate::format::time;
@@ -20,30 +20,6 @@ const ENDED: &str = "ended";
 /// The values of that filter for jobs in the queue. The first two also have the others of their kind.
 const STATES: [&str; 6] = ["running", "waiting", "held", "can never start", "in error state", "suspended"];
 
-/// The words for the letters of `qstat`. The first match counts.
-const STATE_WORDS: [(&str, &str); 7] = [
-    ("E", "in error state"),
-    ("u", "host is down"),
-    ("d", "ending"),
-    ("sST", "suspended"),
-    ("t", "starting"),
-    ("r", "running"),
-    ("h", "held"),
-];
-
-fn state_in_words(state: &str) -> &'static str {
-    let found = STATE_WORDS.iter().find(|(letters, _)| letters.chars().any(|letter| state.contains(letter)));
-    found.map_or("waiting", |(_, words)| *words)
-}
-
-fn state_of(overview: &Overview, job: &Job) -> &'static str {
-    match (state_in_words(&job.state), overview.blocker(job)) {
-        ("held", Some(Blocker::Dependency)) => "waiting for another job",
-        ("held", Some(Blocker::FailedDependency)) => "can never start",
-        (words, _) => words,
-    }
-}
-
 pub(super) fn table<'a>(
     context: &Context,
     overview: &Overview,
@@ -52,7 +28,7 @@ pub(super) fn table<'a>(
 ) {
     let line = |job: &Job| {
         let id = job::link(job.id, &job.tasks);
-        let class = if job.state.contains(['E', 'u']) {
+        let class = if job.state.is_failure() {
             "bad"
         } else if job.places.is_empty() {
             ""
@@ -62,7 +38,7 @@ pub(super) fn table<'a>(
         let since = duration(now_s().saturating_sub((job.since_ms / 1000).unsigned_abs()));
         let user = Text::link(&job.user, url("/jobs", &[("user", &job.user)]));
         let reasons = overview.why_waiting(job);
-        let state = job::marked(context, Text::styled(state_of(overview, job), class));
+        let state = job::marked(context, Text::styled(job.state.words(), class));
         let mut cells = row![id, &job.name, user, state, job.slots, since];
         let places = job
             .places
@@ -197,7 +173,7 @@ fn list_queue(context: &Context, overview: &Overview, page: &mut Page) {
         search.selects(job.id, &job.name, [&job.user, &job.group, job.account.as_deref().unwrap_or_default()])
             && (search.queue.is_empty() || overview.is_in(job, &search.queue))
             && (search.host.is_empty() || job.places.iter().any(|(_, host)| *host == search.host))
-            && (["", kind].contains(&search.state.as_str()) || search.state == state_of(overview, job))
+            && (["", kind].contains(&search.state.as_str()) || search.state == job.state.words())
     };
     paged(&context.params, &Vec::from_iter(overview.jobs.iter().filter(is_meant)), page, |jobs, page| {
         table(context, overview, jobs.iter().copied(), page);
@@ -216,25 +192,4 @@ pub(in crate::web) fn list(context: &Context, ended: &Seen<Vec<Task>>) -> Page {
         page.blocks.extend(has_ended.then(|| Block::Heading("Ended".into())));
     }
     if has_ended { list_ended(params, ended, page) } else { page }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_state_of_qstat_has_words() {
-        for (states, words) in [
-            ("qw Rq", "waiting"),
-            ("hqw hRwq", "held"),
-            ("Eqw Ehqw", "in error state"),
-            ("t Rt", "starting"),
-            ("r Rr", "running"),
-            ("s S T Rs", "suspended"),
-            ("dr dt dRs", "ending"),
-            ("u du", "host is down"),
-        ] {
-            states.split(' ').for_each(|state| assert_eq!(state_in_words(state), words, "{state}"));
-        }
-    }
 }

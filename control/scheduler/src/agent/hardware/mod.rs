@@ -5,6 +5,8 @@
 //! 2. The place of a GPU in the list is its number in the allocations. So the list stays while the host has runs, and when a
 //!    search fails (`gpus_keep_their_numbers_while_the_host_has_runs`).
 //! 3. The GPUs count as unknown until a search has succeeded (`gpus_are_unknown_until_a_search_succeeds`).
+//! 4. A GPU that stays in the list although the last search has not found it working counts as failed. The list also stays
+//!    if all have vanished, because the host's settings may count them (`a_gpu_that_vanishes_has_failed`).
 
 mod amd;
 mod nvidia;
@@ -79,6 +81,20 @@ impl<T: Send + 'static> Search<T> {
     }
 }
 
+/// The result of a search for GPUs.
+#[derive(Debug, Default, PartialEq)]
+struct Found {
+    all: Vec<Gpu>,
+    /// Those among them that answer.
+    working: Vec<Gpu>,
+}
+
+impl From<Vec<Gpu>> for Found {
+    fn from(all: Vec<Gpu>) -> Found {
+        Found { working: all.clone(), all }
+    }
+}
+
 /// Keeps a [`Hardware`] up to date.
 #[derive(Debug)]
 pub(super) struct Finder {
@@ -87,10 +103,10 @@ pub(super) struct Finder {
     /// The parents of `TMPDIR` in this host's queues.
     tmpdirs: BTreeSet<PathBuf>,
     topology: Search<Topology>,
-    gpus: Search<Vec<Gpu>>,
+    gpus: Search<Found>,
     tmp_bytes: Search<u64>,
-    /// A list of GPUs that waits until the host has no runs.
-    next_gpus: Option<Vec<Gpu>>,
+    /// Its list replaces the one in use when the host has no runs.
+    last_gpus: Option<Found>,
 }
 
 impl Finder {
@@ -101,7 +117,7 @@ impl Finder {
             topology: Search::default(),
             gpus: Search::default(),
             tmp_bytes: Search::default(),
-            next_gpus: None,
+            last_gpus: None,
         }
     }
 
@@ -120,6 +136,7 @@ impl Finder {
         // The host is new.
         if *hardware == Hardware::default() {
             hardware.are_gpus_unknown = true;
+            self.last_gpus = None;
             self.gpus.repeat();
         }
         let root = self.root.clone();
@@ -128,13 +145,22 @@ impl Finder {
         let tmp_bytes = self.tmp_bytes.poll("the size of TMPDIR", move || smallest_filesystem(&tmpdirs));
         let root = self.root.clone();
         let gpus = self.gpus.poll("the GPUs", move || find_gpus(&root, NvidiaSmi::find().as_ref()));
-        self.next_gpus = gpus.or(self.next_gpus.take());
-        let gpus = self.next_gpus.take_if(|_| !has_runs || hardware.gpus.is_empty());
+        self.last_gpus = gpus.or(self.last_gpus.take());
+        let found = self.last_gpus.as_ref();
+        let gpus = found.filter(|found| !found.all.is_empty() && (!has_runs || hardware.gpus.is_empty()));
+        let gpus = gpus.filter(|found| found.all != hardware.gpus).map(|found| found.all.clone());
+        let failed = found.map(|found| {
+            let listed = (0..).zip(gpus.as_ref().unwrap_or(&hardware.gpus));
+            listed
+                .filter_map(|(place, gpu)| gpu.place_among(&found.working).is_none().then_some(place))
+                .collect()
+        });
         let changes = [
             replace(&mut hardware.topology, topology),
             replace(&mut hardware.tmp_bytes, tmp_bytes),
-            replace(&mut hardware.are_gpus_unknown, gpus.as_ref().map(|_| false)),
+            replace(&mut hardware.are_gpus_unknown, found.map(|_| false)),
             replace(&mut hardware.gpus, gpus),
+            replace(&mut hardware.failed_gpus, failed),
         ];
         changes.contains(&true)
     }
@@ -149,13 +175,13 @@ fn replace<T: PartialEq>(known: &mut T, found: Option<T>) -> bool {
 
 /// The GPUs of one maker, because each maker's programs count only their own. Beside NVIDIA's cards, one of AMD is usually a
 /// part of the processor.
-fn find_gpus(root: &Path, program: Option<&NvidiaSmi>) -> Result<Vec<Gpu>> {
-    let mut gpus = nvidia::find(root, program)?;
-    if gpus.is_empty() {
-        gpus = amd::find(root)?;
+fn find_gpus(root: &Path, program: Option<&NvidiaSmi>) -> Result<Found> {
+    let mut found = nvidia::find(root, program)?;
+    if found.all.is_empty() {
+        found = amd::find(root)?.into();
     }
-    gpus.truncate(GPUS_MAX);
-    Ok(gpus)
+    found.all.truncate(GPUS_MAX);
+    Ok(found)
 }
 
 /// The size of the smallest filesystem of some directories, or 0 without any. A missing directory is left out.
@@ -226,7 +252,7 @@ mod tests {
         let mut hardware = Hardware::default();
         let mut after = |found: Result<usize>, has_runs| {
             let (sender, receiver) = mpsc::channel();
-            sender.send(found.map(|count| vec![Gpu::default(); count])).unwrap();
+            sender.send(found.map(|count| vec![Gpu::default(); count].into())).unwrap();
             finder.gpus.running = Some(receiver);
             finder.update(&mut hardware, has_runs);
             hardware.gpus.len()
@@ -237,13 +263,33 @@ mod tests {
     }
 
     #[test]
+    fn a_gpu_that_vanishes_has_failed() {
+        let tree = Tree::new();
+        let mut finder = Finder::new(tree.path());
+        let mut hardware = Hardware::default();
+        let mut after = |numbers: &[u32], has_runs| {
+            let gpu = |number: &u32| Gpu { files: vec![format!("/dev/g{number}")], ..Gpu::default() };
+            let (sender, receiver) = mpsc::channel();
+            sender.send(Ok(Vec::from_iter(numbers.iter().map(gpu)).into())).unwrap();
+            finder.gpus.running = Some(receiver);
+            finder.update(&mut hardware, has_runs);
+            (hardware.gpus.len(), hardware.failed_gpus.clone())
+        };
+        assert_eq!(after(&[0, 1, 2], true), (3, vec![]));
+        assert_eq!(after(&[0, 2], true), (3, vec![1]));
+        assert_eq!(after(&[0, 2], false), (2, vec![]));
+        assert_eq!(after(&[], false), (2, vec![0, 1]));
+        assert_eq!(after(&[0, 2], true), (2, vec![]));
+    }
+
+    #[test]
     fn gpus_are_unknown_until_a_search_succeeds() {
         let tree = Tree::new();
         let mut finder = Finder::new(tree.path());
         let mut hardware = Hardware::default();
         let mut is_unknown_after = |found: Option<Result<Vec<Gpu>>>| {
             let (sender, receiver) = mpsc::channel();
-            found.into_iter().for_each(|found| sender.send(found).unwrap());
+            found.into_iter().for_each(|found| sender.send(found.map(Found::from)).unwrap());
             finder.gpus.running = Some(receiver);
             finder.update(&mut hardware, false);
             hardware.are_gpus_unknown

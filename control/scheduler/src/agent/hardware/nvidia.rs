@@ -13,7 +13,7 @@ use files::{At, Error, Result, Stop, disk};
 use monitor::nvidia_smi::NvidiaSmi;
 use plan::hardware::Gpu;
 
-use super::{short_kind, sysfs};
+use super::{Found, short_kind, sysfs};
 
 const DRIVER: &str = "proc/driver/nvidia";
 
@@ -75,6 +75,15 @@ fn kernel_address(address: &str) -> Option<String> {
     Some(format!("{:04x}:{}", u32::from_str_radix(domain, 16).ok()?, rest.to_ascii_lowercase()))
 }
 
+/// The addresses of the cards that `nvidia-smi` cannot open, as after a fall off the bus.
+fn lost_cards(output: &str) -> Vec<String> {
+    let address = |line: &str| {
+        let rest = line.strip_prefix("Unable to determine the device handle for GPU")?;
+        rest.split_whitespace().find_map(|word| kernel_address(word.trim_end_matches(':')))
+    };
+    output.lines().filter_map(address).collect()
+}
+
 /// The profile and the UUID of a card's instance, from the output of `nvidia-smi -L`.
 fn names_of<'a>(listing: &'a str, card_uuid: &str, index: &str) -> Option<(&'a str, &'a str)> {
     let card = format!("(UUID: {card_uuid})");
@@ -114,13 +123,15 @@ fn count_instances(root: &Path, minor: u32) -> Result<usize> {
 }
 
 /// The cards whose device files this host has. A card with MIG stands for its instances.
-pub(super) fn find(root: &Path, program: Option<&NvidiaSmi>) -> Result<Vec<Gpu>> {
+pub(super) fn find(root: &Path, program: Option<&NvidiaSmi>) -> Result<Found> {
     let ask = |flag: &str| match program {
         Some(program) => program.ask(&[flag], &Stop::new()).at("run", &program.path),
         None => Ok(String::new()),
     };
     // The program comes first, because after a boot it loads the driver and makes the device files.
-    let answers = parse_details(&ask("-q")?);
+    let output = ask("-q")?;
+    let answers = parse_details(&output);
+    let lost = lost_cards(&output);
     let has_mig = answers.values().any(|details| details.has_mig);
     let listing = if has_mig { ask("-L")? } else { String::new() };
 
@@ -128,7 +139,7 @@ pub(super) fn find(root: &Path, program: Option<&NvidiaSmi>) -> Result<Vec<Gpu>>
     let mut addresses = disk::optional(disk::names(&cards))?.unwrap_or_default();
     addresses.sort();
     let unanswered = Details::default();
-    let mut gpus = Vec::new();
+    let mut found = Found::default();
     for address in addresses {
         let information = sysfs::text(&cards.join(&address).join("information"))?;
         let field = |key| sysfs::field(&information, key).unwrap_or_default();
@@ -148,13 +159,14 @@ pub(super) fn find(root: &Path, program: Option<&NvidiaSmi>) -> Result<Vec<Gpu>>
             uuid: if has_mig { details.uuid.clone() } else { String::new() },
             node: sysfs::number(&root.join("sys/bus/pci/devices").join(&address).join("numa_node"))?,
         };
-        if details.has_mig {
-            gpus.extend(instances_of(root, &card, minor, details, &listing)?);
-        } else {
-            gpus.push(card);
+        let gpus =
+            if details.has_mig { instances_of(root, &card, minor, details, &listing)? } else { vec![card] };
+        if !lost.contains(&address) && (answers.is_empty() || answers.contains_key(&address)) {
+            found.working.extend(gpus.clone());
         }
+        found.all.extend(gpus);
     }
-    Ok(gpus)
+    Ok(found)
 }
 
 #[cfg(test)]
@@ -248,14 +260,28 @@ GPU 1: NVIDIA L40S (UUID: GPU-bb)";
     fn cards_are_found_without_an_answer_of_the_program() {
         let tree = host();
         let expected = [gpu("a100", &["nvidia1"], "", Some(3)), gpu("", &["nvidia0"], "", None)];
-        assert_eq!(find(tree.path(), None).unwrap(), expected);
+        assert_eq!(find(tree.path(), None).unwrap().all, expected);
         for script in
             ["sleep 600", "echo 'Failed to initialize NVML: Driver/library version mismatch'; exit 18"]
         {
             let program = program(&tree, script, Duration::from_millis(100));
-            assert_eq!(find(tree.path(), Some(&program)).unwrap(), expected, "{script}");
+            assert_eq!(find(tree.path(), Some(&program)).unwrap().all, expected, "{script}");
         }
-        assert_eq!(find(Tree::new().path(), None).unwrap(), []);
+        assert_eq!(find(Tree::new().path(), None).unwrap().all, []);
+    }
+
+    #[test]
+    fn a_card_that_the_program_cannot_open_is_not_working() {
+        for output in [
+            "Unable to determine the device handle for GPU 0000:07:00.0: GPU is lost.  Reboot the system to recover this GPU",
+            "Unable to determine the device handle for GPU0000:07:00.0: Unknown Error",
+            "Unable to determine the device handle for GPU1: 0000:07:00.0: Unknown Error",
+            "GPU 00000000:B7:00.0",
+        ] {
+            let tree = host();
+            let Found { all, working } = find(tree.path(), Some(&answering(&tree, output, ""))).unwrap();
+            assert_eq!((all.len(), working), (2, vec![gpu("", &["nvidia0"], "", None)]), "{output}");
+        }
     }
 
     #[test]
@@ -282,7 +308,7 @@ GPU 1: NVIDIA L40S (UUID: GPU-bb)";
             ),
             gpu("l40s", &["nvidia0"], "GPU-bb", None),
         ];
-        assert_eq!(find(tree.path(), Some(&answering(&tree, DETAILS, LISTING))).unwrap(), expected);
+        assert_eq!(find(tree.path(), Some(&answering(&tree, DETAILS, LISTING))).unwrap().all, expected);
         for (details, listing) in [("", LISTING), (DETAILS, "")] {
             let error = find(tree.path(), Some(&answering(&tree, details, listing))).unwrap_err();
             assert!(error.to_string().contains("MIG instances of /dev/nvidia1"), "{error}");
@@ -293,6 +319,9 @@ GPU 1: NVIDIA L40S (UUID: GPU-bb)";
     fn a_card_with_mig_and_no_instance_is_no_gpu() {
         let tree = host();
         let program = answering(&tree, &DETAILS.replace("MIG Device", "Other"), LISTING);
-        assert_eq!(find(tree.path(), Some(&program)).unwrap(), [gpu("l40s", &["nvidia0"], "GPU-bb", None)]);
+        assert_eq!(
+            find(tree.path(), Some(&program)).unwrap().all,
+            [gpu("l40s", &["nvidia0"], "GPU-bb", None)]
+        );
     }
 }

@@ -8,6 +8,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use ha::cgroup::Cgroup;
 use rustix::event::EventfdFlags;
 
 use super::hierarchy::LEAF;
@@ -20,37 +21,12 @@ pub(super) enum Dirs {
 }
 
 impl Dirs {
-    /// The kernel kills the largest process at the limit.
-    pub fn limit_memory(&self, bytes: u64) -> io::Result<()> {
-        let limit = bytes.to_string();
-        // The swap files are missing where the kernel does not count swap.
-        let set_if_there =
-            |path: PathBuf, value: &str| if path.exists() { fs::write(path, value) } else { Ok(()) };
+    pub fn cgroup(&self) -> Cgroup {
         match self {
-            Dirs::V2(dir) => {
-                fs::write(dir.join("memory.max"), limit)?;
-                set_if_there(dir.join("memory.swap.max"), "0")
-            }
-            Dirs::V1 { memory, .. } => {
-                fs::write(memory.join("memory.limit_in_bytes"), &limit)?;
-                fs::write(memory.join("memory.swappiness"), "0")?;
-                set_if_there(memory.join("memory.memsw.limit_in_bytes"), &limit)
-            }
+            Dirs::V2(dir) => Cgroup { dirs: vec![dir.clone()] },
+            Dirs::V1 { memory, cpu } => Cgroup { dirs: vec![memory.clone(), cpu.clone()] },
         }
     }
-
-    /// The kernel's record of the most memory in use. Version 2 has it since Linux 5.19.
-    fn peak_bytes(&self) -> Option<u64> {
-        match self {
-            Dirs::V2(dir) => number(dir, "memory.peak", ""),
-            Dirs::V1 { memory, .. } => number(memory, "memory.max_usage_in_bytes", ""),
-        }
-    }
-}
-
-/// The number after `key` in a file of a cgroup.
-fn number(dir: &Path, file: &str, key: &str) -> Option<u64> {
-    fs::read_to_string(dir.join(file)).ok()?.lines().find_map(|line| line.strip_prefix(key)?.parse().ok())
 }
 
 /// Why the kernel has killed a process of the job.
@@ -121,32 +97,35 @@ impl Account {
     }
 
     pub fn counters(&mut self) -> Counters {
-        let read = |dir: &Path, file: &str, key: &str| number(dir, file, key).unwrap_or(0);
-        // `oom_kill` counts the victims of every OOM killer. The kernel notes the job's own limit before that, so it is read later.
+        let cgroup = self.dirs.cgroup();
+        let read = |file: &str, key: &str| cgroup.counter(file, key).unwrap_or(0);
+        // The victims of every OOM killer count. The kernel notes the job's own limit before them, so that is read later.
+        let victims = cgroup.victims();
         // `has_victim` leaves out the victims in steps.
         let (cpu, anonymous_bytes, has_victim, is_at_limit) = match &self.dirs {
-            Dirs::V2(dir) => {
-                self.sampled_peak_bytes = self.sampled_peak_bytes.max(read(dir, "memory.current", ""));
-                let all_victims = read(dir, "memory.events", "oom_kill ");
+            Dirs::V2(_) => {
+                self.sampled_peak_bytes = self.sampled_peak_bytes.max(read("memory.current", ""));
                 let own_victims =
-                    number(&dir.join(LEAF), "memory.events", "oom_kill ").unwrap_or(all_victims);
+                    cgroup.counter(&format!("{LEAF}/memory.events"), "oom_kill ").unwrap_or(victims);
                 // Before Linux 5.2 the first file is missing, and the second leaves out the children.
-                let times_at_limit =
-                    || number(dir, "memory.events.local", "oom ").or(number(dir, "memory.events", "oom "));
-                let is_at_limit = all_victims + own_victims > 0 && times_at_limit() > Some(0);
-                let cpu = Duration::from_micros(read(dir, "cpu.stat", "usage_usec "));
-                (cpu, read(dir, "memory.stat", "anon "), own_victims > 0, is_at_limit)
+                let times_at_limit = || {
+                    cgroup.counter("memory.events.local", "oom ").or(cgroup.counter("memory.events", "oom "))
+                };
+                let is_at_limit = victims + own_victims > 0 && times_at_limit() > Some(0);
+                let cpu = Duration::from_micros(read("cpu.stat", "usage_usec "));
+                (cpu, read("memory.stat", "anon "), own_victims > 0, is_at_limit)
             }
-            Dirs::V1 { memory, cpu } => {
-                let has_victim = read(memory, "memory.oom_control", "oom_kill ") > 0;
-                let has_reached_limit =
-                    || read(memory, "memory.failcnt", "") + read(memory, "memory.memsw.failcnt", "") > 0;
+            Dirs::V1 { .. } => {
                 let is_at_limit = match &mut self.alarms {
                     Some([own, parent]) => own.count() > parent.count(),
-                    None => has_victim && has_reached_limit(),
+                    None => victims > 0 && read("memory.failcnt", "") + read("memory.memsw.failcnt", "") > 0,
                 };
-                let cpu = Duration::from_nanos(read(cpu, "cpuacct.usage", ""));
-                (cpu, read(memory, "memory.stat", "total_rss "), has_victim, is_at_limit)
+                (
+                    Duration::from_nanos(read("cpuacct.usage", "")),
+                    read("memory.stat", "total_rss "),
+                    victims > 0,
+                    is_at_limit,
+                )
             }
         };
         let out_of_memory =
@@ -157,7 +136,7 @@ impl Account {
     /// The most memory that the job has had, with the page cache. Without the kernel's record, the peak of its
     /// `largest_process` makes up for what the samples have missed.
     pub fn peak_bytes(&self, largest_process: u64) -> u64 {
-        self.dirs.peak_bytes().unwrap_or(self.sampled_peak_bytes.max(largest_process))
+        self.dirs.cgroup().peak_bytes().unwrap_or(self.sampled_peak_bytes.max(largest_process))
     }
 
     pub fn alarm(&self) -> Option<BorrowedFd<'_>> {
@@ -169,15 +148,6 @@ impl Account {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn version_2_gets_the_limit_without_swap() {
-        let dir = tempfile::tempdir().unwrap();
-        let read = |file: &str| fs::read_to_string(dir.path().join(file)).unwrap();
-        fs::write(dir.path().join("memory.swap.max"), "max").unwrap();
-        Dirs::V2(dir.path().to_owned()).limit_memory(1000).unwrap();
-        assert_eq!(["memory.max", "memory.swap.max"].map(read), ["1000", "0"]);
-    }
 
     #[test]
     fn version_2_has_a_peak_on_old_kernels_and_names_the_cause_of_a_kill() {

@@ -169,7 +169,7 @@ impl Maker<'_> {
             Hierarchy::V1 { .. } => Dirs::V1 { memory: memory.clone(), cpu: cpu.clone() },
         };
         if let Some(bytes) = self.work.grant.memory_limit() {
-            dirs.limit_memory(bytes)?;
+            dirs.cgroup().limit_memory(bytes)?;
         }
         self.add_to_membership(&memory);
         self.add_to_membership(&cpu);
@@ -209,11 +209,7 @@ fn give(path: &Path, user: &User) -> io::Result<()> {
 
 /// Moves this process, which has one thread, into a run's cgroups.
 pub(super) fn join(membership: &Membership) -> io::Result<()> {
-    membership.dirs.iter().try_for_each(|dir| {
-        // Version 1 moves the calling thread alone without a lock on all processes, which can take milliseconds.
-        let of_threads = dir.join("tasks");
-        fs::write(if of_threads.exists() { of_threads } else { dir.join("cgroup.procs") }, "0")
-    })
+    membership.dirs.iter().try_for_each(|dir| fs::write(ha::cgroup::entrance(dir), "0"))
 }
 
 /// Moves a process that the shepherd has not started into a run's cgroups. It leaves its unit of systemd too, which
