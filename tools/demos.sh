@@ -73,7 +73,7 @@ link_commands() {
   local name
   mkdir -p "$commands"
   for name in brickyard qsub qstat qdel qhold qrls qmod qacct qalter qresub qhost qconf qquota qselect qrsh qlogin \
-    sbatch squeue scancel sacct sinfo scontrol srun salloc sacctmgr sshare sstat seff; do
+    sbatch squeue scancel sacct sinfo scontrol srun salloc sacctmgr sshare sstat seff sbcast sprio sreport; do
     ln -sfn "$binary" "$commands/$name"
   done
 }

@@ -52,7 +52,8 @@ const GROUPS: &[Group] = &[
     about = "A replicated cluster filesystem, with a batch scheduler and virtual machines on it",
     after_help = "The scheduler's commands are subcommands too, and also run under their own names where they are linked: \
          qsub, qstat, qdel, qhold, qrls, qmod, qacct, qalter, qresub, qhost, qconf, qquota, qselect, qrsh, qlogin; \
-         sbatch, squeue, scancel, sacct, sinfo, scontrol, srun, salloc, sacctmgr, sshare, sstat, seff. \
+         sbatch, squeue, scancel, sacct, sinfo, scontrol, srun, salloc, sacctmgr, sshare, sstat, seff, \
+         sbcast, sprio, sreport. \
          Each has its own --help.",
     propagate_version = true,
     arg_required_else_help = true

@@ -21,8 +21,9 @@ use super::start_time;
 use crate::grid_engine::{qsub, wait};
 use crate::job::options::getopt::Given;
 use crate::job::options::{self, Options, ResourceRequest, Tasks, Validation, text};
-use crate::job::submit::{Submitter, TOO_MANY_JOBS};
-use crate::{Failure, UNABLE, slurm, warn};
+use crate::job::refusal::Refusal;
+use crate::job::submit::Submitter;
+use crate::{slurm, warn};
 
 const TASK: &str = "$drmaa_incr_ph$";
 const HOME: &str = "$drmaa_hd_ph$";
@@ -38,10 +39,12 @@ fn denied(text: impl Into<String>) -> Error {
 }
 
 /// Separates the scheduler's rejection of a job from a failure to read its files.
-fn rejected(failure: Failure) -> Error {
-    match failure.text.strip_prefix(UNABLE) {
-        Some(reason) => denied(reason),
-        None => failure.into(),
+fn rejected(refusal: Refusal) -> Error {
+    match refusal {
+        Refusal::Rejected(rejection) => denied(rejection.text),
+        Refusal::TooManyJobs { .. } => Error::new(Code::TryLater, refusal.to_string()),
+        Refusal::NotStored(failure) => Error::new(Code::Unreachable, failure.text),
+        Refusal::Failed(failure) => failure.into(),
     }
 }
 
@@ -217,7 +220,7 @@ impl Draft<'_> {
         ];
         given.extend(own.into_iter().filter_map(|(name, value)| Some((name, value?))));
         let prepared =
-            slurm::submit::prepare(self.submitter, Spec { no_shell: true, ..self.blank() }, &given);
+            slurm::submit::prepare(self.submitter, Spec { no_shell: true, ..self.blank() }, &[given]);
         prepared.map(|(spec, _)| spec).map_err(|failure| denied(failure.text))
     }
 
@@ -248,10 +251,7 @@ impl Draft<'_> {
             spec.notes.mail_at.clear();
         }
         spec.fault().map_or(Ok(()), |fault| Err(denied(fault)))?;
-        self.submitter.submit(&mut spec, &script).map_err(|failure| {
-            let code = if failure.code == TOO_MANY_JOBS { Code::TryLater } else { Code::Unreachable };
-            Error::new(code, failure.text.trim_start_matches(UNABLE))
-        })?;
+        self.submitter.submit(&mut spec, &script).map_err(rejected)?;
         Ok(spec)
     }
 }

@@ -91,7 +91,7 @@ fn alter(changes: &mut Changes, job: JobId, options: &Options, overrides: &Overr
             slurm.features.clear();
         }
     }
-    let mut checked = request::apply(options, &mut new, &view.settings, Some(&view.queue));
+    let mut checked = request::apply(options, new.editable(), &view.settings, Some(&view.queue));
     // A job whose queue has been removed can still be held or renamed.
     let owner = users::by_uid(new.uid)?.filter(|_| checked.is_ok() && new.request != old.request);
     if let Some(owner) = &owner {

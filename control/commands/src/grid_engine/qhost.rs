@@ -265,7 +265,7 @@ impl Entry<'_> {
             let titles = "job-ID  prior   name       user         state submit/start at     queue      master ja-task-ID";
             writeln!(out, "   {titles}\n   {}", "-".repeat(titles.len()))?;
         }
-        for Row { new, rank, state, at_ms, place, tasks, is_master, .. } in &self.jobs {
+        for Row { new, rank, letters: state, at_ms, place, tasks, is_master, .. } in &self.jobs {
             write!(
                 out,
                 "   {:>7} {:7.5} {:<10.10} {:<12.12} {state:<5} ",
@@ -309,7 +309,7 @@ impl Entry<'_> {
                 let values = [
                     ("job_name", row.new.name.clone()),
                     ("job_owner", row.new.owner.clone()),
-                    ("job_state", row.state.clone()),
+                    ("job_state", row.letters.clone()),
                     ("queue_name", row.place.clone()),
                     ("taskid", row.tasks.clone()),
                 ];

@@ -10,7 +10,7 @@ use files::{names, users};
 use plan::config::quota_sets::{FILTERS, Filter, HOSTS, Measure, USERS};
 use plan::config::resources::{Kind, Value};
 use plan::config::settings::Settings;
-use plan::planner::{Counter, Counters, World};
+use plan::planner::{self, Counter, World};
 use queue::lists::list;
 use queue::usage::show_bytes;
 
@@ -90,7 +90,7 @@ fn qquota(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
 }
 
 fn lines<'a>(world: World<'a>, wanted: &[Vec<String>; 5]) -> Result<Vec<Line<'a>>, Failure> {
-    let (settings, mut counters, mut lines) = (world.settings, Counters::now(world).0, Vec::new());
+    let (settings, mut counters, mut lines) = (world.settings, planner::counters(world), Vec::new());
     // A limit on requests is shown once for its rule, whether or not a job runs.
     for (set, rules) in settings.quota_sets.iter().enumerate() {
         for rule in 0..rules.rules.len() {

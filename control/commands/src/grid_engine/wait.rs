@@ -27,7 +27,7 @@ const MASTER_WITHIN: Duration = Duration::from_secs(20);
 /// How long a waiting command gives the first agent of a new cluster.
 const AGENT_WITHIN: Duration = Duration::from_secs(5);
 /// Ends the reason why a job could not start at once.
-pub(crate) const NOW_ADVICE: &str = " (with -now n a job waits)";
+const NOW_ADVICE: &str = " (with -now n a job waits)";
 
 pub(crate) fn delete(layout: &Layout, job: JobId) -> Result<(), Failure> {
     Ok(inbox::hand_in(layout, &[Command::Delete { job, tasks: None, force: false }])?)
@@ -62,6 +62,8 @@ pub(crate) struct Start<'a> {
     deadline: Option<Instant>,
     follower: recover::Follower,
     agents: AgentCheck,
+    /// Follows the reasons why a job cannot start at once.
+    pub advice: &'static str,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,6 +79,7 @@ impl<'a> Start<'a> {
             layout,
             job,
             deadline: now.then(|| Instant::now() + MASTER_WITHIN),
+            advice: NOW_ADVICE,
             follower: Default::default(),
             agents: AgentCheck::new(),
         }
@@ -109,7 +112,7 @@ impl<'a> Start<'a> {
             Some(_) => {
                 let view = view::load(self.layout.clone())?;
                 let reasons = view.queue.jobs.get(&self.job).map(|job| view.why_waiting(job)).transpose()?;
-                reasons.unwrap_or_default().join("; ") + NOW_ADVICE
+                reasons.unwrap_or_default().join("; ") + self.advice
             }
         };
         delete(self.layout, self.job)?;

@@ -6,6 +6,7 @@ pub(crate) mod feasible;
 pub(crate) mod options;
 pub(crate) mod outcomes;
 pub mod public;
+pub(crate) mod refusal;
 pub(crate) mod request;
 pub(crate) mod select;
 pub(crate) mod submit;

@@ -5,10 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use plan::JobId;
 use plan::admission::{Rejection, Subject};
 use plan::dependency::{Dependency, Outcome};
+use plan::record::Editable;
 use plan::slurm::TASK_NUMBERS;
-use plan::{JobId, NewJob};
 use queue::view::View;
 use queue::{accounting, claims};
 
@@ -50,7 +51,7 @@ fn resolve_task_numbers(view: &View, list: &mut [Dependency]) -> Result<(), Fail
 }
 
 /// Notes the outcomes in a job's dependencies. It rejects a dependency on an outcome that nobody will ever know.
-pub(crate) fn note(view: &View, new: &mut NewJob) -> Result<Result<(), Rejection>, Failure> {
+pub(crate) fn note(view: &View, new: Editable<'_>) -> Result<Result<(), Rejection>, Failure> {
     let reject = |text: String| Ok(Err(Rejection { text, subject: Subject::Dependency }));
     if let Some(fault) = new.waits.fault() {
         return reject(fault);

@@ -2,16 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::Arc;
 
 use files::pattern;
+use files::version::{self, SCHEDULER_6};
 use plan::admission::{Rejection, Subject};
 use plan::config::resources::{self, RESERVE_MEMORY, Value};
 use plan::config::settings::Settings;
 use plan::ids::plain_number;
+use plan::record::Editable;
 use plan::request::{Checkpointing, Overrides};
 use plan::slurm::SlurmJob;
-use plan::{JobId, NewJob, Queue, Request};
+use plan::{JobId, Queue, Request};
 use queue::submission::ShellRules;
 use queue::submission::Spec;
 use queue::variables::{PLACEHOLDERS, placeholder};
@@ -77,16 +78,16 @@ pub(crate) fn apply_to_submission(options: &Options, spec: &mut Spec, settings: 
 /// [`Options::needs_queue`].
 pub(crate) fn apply(
     options: &Options,
-    new: &mut NewJob,
+    new: Editable<'_>,
     settings: &Settings,
     queue: Option<&Queue>,
 ) -> Result<(), Rejection> {
-    set(&mut new.name, options.name.as_ref());
-    set(&mut new.account, options.account.as_ref());
-    set(&mut new.priority, options.priority.as_ref());
-    set(&mut new.task_limit, options.task_limit.as_ref());
-    new.rerun = options.rerun.or(new.rerun);
-    apply_request(options, Arc::make_mut(&mut new.request), settings)?;
+    set(new.name, options.name.as_ref());
+    set(new.account, options.account.as_ref());
+    set(new.priority, options.priority.as_ref());
+    set(new.task_limit, options.task_limit.as_ref());
+    *new.rerun = options.rerun.or(*new.rerun);
+    apply_request(options, new.request, settings)?;
     set(&mut new.notes.job_share, options.job_share.as_ref());
     set(&mut new.notes.reserve, options.reserve.as_ref());
     set(&mut new.notes.mail_at, options.mail_at.as_ref());
@@ -100,19 +101,23 @@ pub(crate) fn apply(
     }
     new.waits.until_ms = options.start_ms.or(new.waits.until_ms);
     let after: Vec<String> =
-        options.after.iter().chain(options.singleton.then_some(&new.name)).cloned().collect();
+        options.after.iter().chain(options.singleton.then_some(&*new.name)).cloned().collect();
     if !after.is_empty() {
-        new.waits.jobs = resolve(&after, new, queue);
+        new.waits.jobs = resolve(&after, &new, queue);
     }
     set(&mut new.waits.conditions, options.conditions.as_ref());
     if !options.after_arrays.is_empty() {
-        new.waits.arrays = resolve(&options.after_arrays, new, queue);
-        check_arrays(new, queue)?;
+        new.waits.arrays = resolve(&options.after_arrays, &new, queue);
+        check_arrays(&new, queue)?;
     }
     Ok(())
 }
 
-fn apply_request(options: &Options, request: &mut Request, settings: &Settings) -> Result<(), Rejection> {
+pub(crate) fn apply_request(
+    options: &Options,
+    request: &mut Request,
+    settings: &Settings,
+) -> Result<(), Rejection> {
     if !options.hard.is_empty() {
         (request.hard, request.per_host) = requests(&options.hard, settings)?;
     }
@@ -123,6 +128,11 @@ fn apply_request(options: &Options, request: &mut Request, settings: &Settings) 
     set(&mut request.soft_queues, options.soft_queues.as_ref());
     set(&mut request.master_queues, options.master_queues.as_ref());
     request.parallel = options.parallel.clone().or(request.parallel.take());
+    for component in &options.components {
+        let mut own = Request::default();
+        apply_request(component, &mut own, settings)?;
+        request.components.push(own);
+    }
     request.project = options.project.clone().or(request.project.take()).filter(|project| project != "NONE");
     request.no_reservation = options.reserve.map_or(request.no_reservation, |reserve| !reserve);
     let named =
@@ -139,6 +149,27 @@ fn apply_request(options: &Options, request: &mut Request, settings: &Settings) 
         _ => {}
     }
     placement::apply(options, request, settings)
+}
+
+/// While a master of the previous release may plan the job, it asks for what that master knows.
+pub(crate) fn for_previous_version(request: &mut Request, root: &Path) -> files::Result<()> {
+    let is_new =
+        request.takes_all_memory() || request.excludes_other_users || !request.required_hosts.is_empty();
+    if !request.components.is_empty() {
+        return version::require(root, SCHEDULER_6, "a heterogeneous job");
+    }
+    if !is_new || version::allows(root, SCHEDULER_6)? {
+        return Ok(());
+    }
+    if request.takes_all_memory() || request.excludes_other_users {
+        request.hard.insert("excl".into(), Value::Flag(true));
+    }
+    if !request.required_hosts.is_empty() {
+        let listed = format!("({})", std::mem::take(&mut request.required_hosts).join("|"));
+        let hosts = request.text("hostname").map_or(listed.clone(), |others| format!("{listed}&{others}"));
+        request.hard.insert("hostname".into(), Value::Text(hosts));
+    }
+    Ok(())
 }
 
 /// The requests by their proper names, and the names of those that count for each host. The last of a name wins.
@@ -210,7 +241,7 @@ pub(crate) fn warn_of_pitfalls(options: &Options, settings: &Settings) {
 }
 
 /// The numbers in a list of jobs. A name or pattern means the owner's jobs that exist now.
-fn resolve(list: &[String], new: &NewJob, queue: Option<&Queue>) -> Vec<JobId> {
+fn resolve(list: &[String], new: &Editable<'_>, queue: Option<&Queue>) -> Vec<JobId> {
     // `qsub -terse` prints an array as `ID.FIRST-LAST:STEP`.
     let number = |entry: &str| {
         crate::job::select::split_job(entry).map(|(id, _)| id).or(plain_number(entry).map(JobId))
@@ -229,7 +260,7 @@ fn resolve(list: &[String], new: &NewJob, queue: Option<&Queue>) -> Vec<JobId> {
     all.into_iter().collect()
 }
 
-fn check_arrays(new: &NewJob, queue: Option<&Queue>) -> Result<(), Rejection> {
+fn check_arrays(new: &Editable<'_>, queue: Option<&Queue>) -> Result<(), Rejection> {
     let reject = |text: String| Err(Rejection { text, subject: Subject::Other("-hold_jid_ad".into()) });
     let Some(own) = new.array else { return reject("option -hold_jid_ad needs an array job (-t)".into()) };
     let mut others = new.waits.arrays.iter().filter_map(|id| queue?.jobs.get(id)).map(|job| &job.new);

@@ -15,6 +15,7 @@ use files::user_key::UserKey;
 use files::users::{self, Person};
 use files::watch::POLL;
 use files::{At, names, rollback};
+use nix::unistd::{Gid, Group};
 use plan::admission::{Rejection, Subject};
 use plan::config::settings::Settings;
 use plan::ids::plain_number;
@@ -30,8 +31,9 @@ use queue::view::View;
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::job::options::{Options, Validation};
+use crate::job::refusal::Refusal;
 use crate::job::{exported, outcomes, request, view};
-use crate::{Failure, UNABLE, find, warn};
+use crate::{Failure, find, warn};
 
 /// A claimed number older than this is not used, because the master abandons a claim after an hour.
 const CLAIM_USE_MAX_S: i64 = 600;
@@ -39,15 +41,8 @@ const CLAIM_USE_MAX_S: i64 = 600;
 const REBUILD_WITHIN: Duration = Duration::from_secs(30);
 /// The most job numbers to try. An attempt fails if the host stalls after the claim.
 const CLAIMS_MAX: u32 = 100;
-/// Grid Engine's exit code for a user who has too many jobs.
-pub(crate) const TOO_MANY_JOBS: u8 = 25;
 /// Marks a claim that will never become a job.
 const VOID_CLAIM_MODE: u32 = 0o444;
-
-/// The cluster doesn't take the job as it is asked for; what can't even be asked is a plain [`Failure`].
-pub(crate) fn unable(reason: impl std::fmt::Display) -> Failure {
-    Failure::new(format!("{UNABLE}{reason}"))
-}
 
 /// The submitting user, the origin of the submission, and the cluster.
 #[derive(Debug)]
@@ -99,12 +94,17 @@ impl Submitter {
     }
 
     /// Puts the options into a job, and checks it.
-    pub fn complete(&self, spec: &mut Spec, options: &Options) -> Result<(), Failure> {
-        self.try_complete(spec, options)?.map_err(|rejection| unable(options.locate(&rejection)))
+    pub fn complete(&self, spec: &mut Spec, options: &Options) -> Result<(), Refusal> {
+        self.fill(spec, options).and_then(|()| self.check(spec)).map_err(|refusal| match refusal {
+            Refusal::Rejected(rejection) => {
+                Rejection { text: options.locate(&rejection), ..rejection }.into()
+            }
+            other => other,
+        })
     }
 
-    /// The same for a caller that has its own words for a rejection.
-    pub fn try_complete(&self, spec: &mut Spec, options: &Options) -> Result<Result<(), Rejection>, Failure> {
+    fn fill(&self, spec: &mut Spec, options: &Options) -> Result<(), Refusal> {
+        spec.group = self.chosen_group();
         request::warn_of_pitfalls(options, &self.settings);
         spec.submitted_ms = now_ms();
         spec.hold |= options.hold;
@@ -117,39 +117,61 @@ impl Submitter {
         spec.apply(&request::overrides(options, &self.here));
         request::apply_to_submission(options, spec, &self.settings);
         if options.snapshot {
-            spec.snapshot = Some(JobSnapshot::of(spec.cwd.as_ref().unwrap_or(&self.here)).map_err(unable)?);
+            spec.snapshot =
+                Some(JobSnapshot::of(spec.cwd.as_ref().unwrap_or(&self.here)).map_err(Refusal::because)?);
         }
-        let mut new = self.job(spec);
         let view = options
             .needs_queue()
             .then(|| View::with(self.layout.clone(), self.settings.clone()))
             .transpose()?;
-        let mut checked =
-            request::apply(options, &mut new, &self.settings, view.as_ref().map(|view| &view.queue));
-        if let Some(view) = view.as_ref().filter(|_| checked.is_ok() && options.conditions.is_some()) {
-            checked = outcomes::note(view, &mut new)?;
+        request::apply(
+            options,
+            spec.editable(self.me.uid),
+            &self.settings,
+            view.as_ref().map(|view| &view.queue),
+        )?;
+        if let Some(view) = view.as_ref().filter(|_| options.conditions.is_some()) {
+            outcomes::note(view, spec.editable(self.me.uid))??;
         }
-        if checked.is_ok() {
-            checked = view::admit(&self.layout, &self.settings, &new, &self.me)?;
-        }
-        if checked.is_err() {
-            return Ok(checked);
+        request::for_previous_version(&mut spec.request, self.layout.root()).map_err(Refusal::because)
+    }
+
+    fn check(&self, spec: &Spec) -> Result<(), Refusal> {
+        let new = self.job(spec);
+        view::admit(&self.layout, &self.settings, &new, &self.me)??;
+        for component in &spec.request.components {
+            view::admit(
+                &self.layout,
+                &self.settings,
+                &NewJob { request: component.clone().into(), ..new.clone() },
+                &self.me,
+            )??;
         }
         if new.priority > 0
-            && !Actor::new(new.uid, new.owner.clone(), &self.settings, self.layout.administrator()?)
-                .is_operator
+            && !Actor::new(new.uid, new.owner, &self.settings, self.layout.administrator()?).is_operator
         {
             let text = "only an operator may raise a priority above 0".into();
-            return Ok(Err(Rejection { text, subject: Subject::Priority }));
+            return Err(Rejection { text, subject: Subject::Priority }.into());
         }
-        spec.take_over(&new);
-        Ok(spec
-            .fault()
-            .map_or(Ok(()), |text| Err(Rejection { text, subject: Subject::Other("the job".into()) })))
+        spec.fault().map_or(Ok(()), |text| Err(Refusal::because(text)))
+    }
+
+    /// The group of this process, unless it is the user's default.
+    fn chosen_group(&self) -> Option<String> {
+        let Person { name, uid, gid, group, .. } = &self.me;
+        let own = Some(Gid::effective()).filter(|own| own.as_raw() != *gid)?;
+        let may_take = *uid == 0 || users::is_in_group(name, *gid, own.as_raw());
+        let chosen = Group::from_gid(own).ok().flatten().filter(|_| may_take);
+        if chosen.is_none() {
+            warn(&format!(
+                "the job gets the group {group}: the user database does not list {name} in the group {own}"
+            ));
+        }
+        chosen.map(|chosen| chosen.name)
     }
 
     /// Does what `-w` asks for. False if the job is not to be submitted.
-    pub fn validate(&self, spec: &Spec, options: &Options) -> Result<bool, Failure> {
+    pub fn validate(&self, spec: &Spec, options: &Options) -> Result<bool, Refusal> {
         let validation = match options.validation {
             Some(Validation::None) => return Ok(true),
             Some(validation) => validation,
@@ -167,22 +189,23 @@ impl Submitter {
     }
 
     /// Gives the job its number, and stores it.
-    pub fn submit(&self, spec: &mut Spec, script: &[u8]) -> Result<(), Failure> {
+    pub fn submit(&self, spec: &mut Spec, script: &[u8]) -> Result<(), Refusal> {
         spec.submitter.clone_from(&self.me.name);
         // Refusing before the claim uses up no number. Asking again after it counts concurrent submissions.
         self.check_limit(JobId(u64::MAX))?;
         view::warn_of_missing_mailer(&self.layout, &self.settings, &spec.notes);
         let within_limit = |id: JobId| {
-            self.check_limit(id).or_else(|refusal| void_claim(&self.layout, id).and(Err(refusal)))
+            self.check_limit(id)
+                .or_else(|refusal| void_claim(&self.layout, id).map_err(Refusal::Failed).and(Err(refusal)))
         };
-        store(&self.layout, spec, script, within_limit).map_err(|failure| match failure.code {
-            TOO_MANY_JOBS => failure,
-            _ => unable(failure.text),
+        store(&self.layout, spec, script, within_limit).map_err(|refusal| match refusal {
+            Refusal::Failed(failure) => Refusal::NotStored(failure),
+            other => other,
         })
     }
 
     /// Counts the user's jobs in the queue, and the user's claims below `before` that are not there yet.
-    fn check_limit(&self, before: JobId) -> Result<(), Failure> {
+    fn check_limit(&self, before: JobId) -> Result<(), Refusal> {
         let Some(most) = self.settings.max_jobs(&self.me.name) else { return Ok(()) };
         // The claims first: one is removed only after its job is in the queue.
         let claims: BTreeSet<u64> =
@@ -195,33 +218,33 @@ impl Submitter {
         let on_the_way =
             claims.range(..before.0).filter(|id| !queue.accepted.contains(**id)).filter(is_own).count();
         let jobs = on_the_way + queue.counts().get(&self.me.uid).map_or(0, |count| *count as usize);
-        if jobs < most as usize {
-            return Ok(());
-        }
-        let text = format!("job rejected: only {most} jobs are allowed per user (current job count: {jobs})");
-        Err(Failure { code: TOO_MANY_JOBS, ..unable(text) })
+        if jobs < most as usize { Ok(()) } else { Err(Refusal::TooManyJobs { most, jobs }) }
     }
 }
 
 /// Does what `-w` asks for. False if it asks for nothing else.
-pub(crate) fn validate(view: &View, new: &NewJob, validation: Validation) -> Result<bool, Failure> {
+pub(crate) fn validate(view: &View, new: &NewJob, validation: Validation) -> Result<bool, Refusal> {
     let assume = if validation == Validation::Poke { Assume::Present } else { Assume::Idle };
     let (hosts, groups) = (view.hosts()?, view.groups_of([new.uid]));
     let reasons = planner::verify(view.world(&hosts, &groups), new, assume);
     let mut out = std::io::stdout().lock();
     match (validation, reasons.is_empty()) {
         (Validation::Verify | Validation::Poke, true) => {
-            writeln!(out, "verification: found suitable queue(s)")?
+            writeln!(out, "verification: found suitable queue(s)").map_err(Failure::from)?
         }
         (Validation::Verify | Validation::Poke, false) if new.digest.is_empty() => {
-            return Err(unable(format!("{}\nverification: no suitable queues", reasons.join("\n"))));
+            return Err(Refusal::because(format!(
+                "{}\nverification: no suitable queues",
+                reasons.join("\n")
+            )));
         }
         (Validation::Verify | Validation::Poke, false) => {
-            writeln!(out, "{}\nverification: no suitable queues", reasons.join("\n"))?;
-            return Err(Failure::silent(1));
+            writeln!(out, "{}\nverification: no suitable queues", reasons.join("\n"))
+                .map_err(Failure::from)?;
+            return Err(Failure::silent(1).into());
         }
         (Validation::Error, false) => {
-            return Err(unable(format!("error: no suitable queues: {}", reasons.join("; "))));
+            return Err(Refusal::because(format!("error: no suitable queues: {}", reasons.join("; "))));
         }
         (Validation::Warn, false) => warn(&format!("no suitable queues: {}", reasons.join("; "))),
         _ => {}
@@ -262,8 +285,9 @@ fn store(
     layout: &Layout,
     spec: &mut Spec,
     script: &[u8],
-    within_limit: impl Fn(JobId) -> Result<(), Failure>,
-) -> Result<(), Failure> {
+    within_limit: impl Fn(JobId) -> Result<(), Refusal>,
+) -> Result<(), Refusal> {
+    let not_stored = |text: String| Refusal::NotStored(Failure::new(text));
     let rollbacks = rollback::count(layout.root())?;
     rollback::check_rebuilt(layout.root())?;
     let key = own_key(layout)?;
@@ -273,11 +297,12 @@ fn store(
         spec.id = claim.id;
         within_limit(spec.id)?;
         if let Some(Err(error)) = spec.snapshot.as_mut().map(|snapshot| snapshot.take(spec.id)) {
-            return void_claim(layout, spec.id).and(Err(error.into()));
+            void_claim(layout, spec.id)?;
+            return Err(error.into());
         }
         let bytes = submission::encode(spec, script, &key)?;
         if bytes.len() as u64 > SUBMISSION_MAX {
-            return Err(Failure::new(format!(
+            return Err(not_stored(format!(
                 "script, arguments and environment have more than {} MiB",
                 SUBMISSION_MAX >> 20
             )));
@@ -287,19 +312,19 @@ fn store(
         }
         claim.fill(&Disk::default(), layout, &bytes)?;
         if rollback::count(layout.root())? != rollbacks {
-            return Err(Failure::new(
-                "the namespace was rolled back during the submission: submit the job again",
+            return Err(not_stored(
+                "the namespace was rolled back during the submission: submit the job again".into(),
             ));
         }
         if boot_seconds() - begin > CLAIM_USE_MAX_S {
-            return Err(Failure::new(format!(
+            return Err(not_stored(format!(
                 "this host stalled while job {} was submitted; check with qstat whether it was accepted",
                 spec.id
             )));
         }
         return Ok(());
     }
-    Err(Failure::new(format!("none of {CLAIMS_MAX} job numbers could be used: this host keeps stalling")))
+    Err(not_stored(format!("none of {CLAIMS_MAX} job numbers could be used: this host keeps stalling")))
 }
 
 pub(crate) fn announce(spec: &Spec, terse: bool) -> Result<(), Failure> {

@@ -116,9 +116,99 @@ pub(super) struct Request<'a> {
     pub name: &'a str,
     /// The command, for `scontrol show job`.
     pub words: &'a [String],
-    pub given: &'a [Given],
+    /// The options of each component.
+    pub given: &'a [Vec<Given>],
     /// `--immediate`.
     pub patience: Option<Duration>,
+}
+
+impl Request<'_> {
+    fn check(&self) -> Result<(), Failure> {
+        let given = || self.given.iter().flatten().map(|(name, _)| *name);
+        if let Some(name) = given().find(|name| FOR_BATCH_JOBS.contains(name)) {
+            return Err(Failure::new(format!("--{name} cannot be honoured: it is for sbatch")));
+        }
+        if given().any(|name| name == "get-user-env") {
+            warn("--get-user-env has no effect on an allocation");
+        }
+        Ok(())
+    }
+
+    /// Submits a job that holds its hosts without a client, and waits until it has started.
+    pub fn hold(&self) -> Result<JobId, Failure> {
+        self.check()?;
+        let mut given = self.given.to_vec();
+        given[0].extend([("output", "none".into()), ("no-requeue", String::new()), ("export", "NIL".into())]);
+        let submitter = Submitter::find()?;
+        let (mut spec, _) =
+            submit::prepare(&submitter, submitter.blank(self.name.to_owned(), String::new()), &given)?;
+        let signals = Signals::catch()?;
+        submit::store(&submitter, &mut spec, b"#!/bin/sh\nexec sleep infinity\n")?;
+        let mut waiting = Waiting::new(&submitter.layout, spec.id, self);
+        let mut wait = || {
+            while waiting.progress(&signals, POLL / 20)? == Progress::Waiting {}
+            Ok(spec.id)
+        };
+        wait().or_else(|failure: Failure| wait::delete(&submitter.layout, spec.id).and(Err(failure)))
+    }
+}
+
+/// The wait for the start of a job.
+struct Waiting<'a> {
+    layout: &'a Layout,
+    id: JobId,
+    voice: Voice,
+    job: wait::Start<'a>,
+    begun: Instant,
+    patience: Option<Duration>,
+    /// The user has been told that it waits.
+    has_waited: bool,
+}
+
+impl<'a> Waiting<'a> {
+    fn new(layout: &'a Layout, id: JobId, request: &Request<'_>) -> Waiting<'a> {
+        let Request { voice, patience, .. } = *request;
+        Waiting {
+            layout,
+            id,
+            voice,
+            job: wait::Start::new(layout, id, false),
+            begun: Instant::now(),
+            patience,
+            has_waited: false,
+        }
+    }
+
+    fn heed(&self, signals: &Signals, pause: Duration) -> Result<(), Failure> {
+        if signals.next(pause).is_some_and(|(signal, _)| ENDING.contains(&signal)) {
+            self.voice.info(&format!("Job allocation {} has been revoked", self.id));
+            return Err(Failure::silent(1));
+        }
+        Ok(())
+    }
+
+    fn has_ended(&self) -> Failure {
+        unable(&format!("job {0} has ended before it began; sacct -j {0} says why", self.id))
+    }
+
+    /// Looks at the queue after a pause. A job that is over is a failure.
+    fn progress(&mut self, signals: &Signals, pause: Duration) -> Result<Progress, Failure> {
+        self.heed(signals, pause)?;
+        if self.patience.take_if(|patience| self.begun.elapsed() >= *patience).is_some() {
+            self.job = wait::Start::new(self.layout, self.id, true);
+            self.job.advice = "";
+        }
+        let progress = self.job.progress().map_err(|failure| unable(&failure.text))?;
+        let is_news = progress == Progress::Waiting && self.begun.elapsed() >= REPORT_AFTER;
+        if is_news && !std::mem::replace(&mut self.has_waited, true) {
+            self.voice.info(&format!("job {} queued and waiting for resources", self.id));
+        }
+        if progress == Progress::Over { Err(self.has_ended()) } else { Ok(progress) }
+    }
+}
+
+fn unable(why: &str) -> Failure {
+    Failure::new(format!("Unable to allocate resources: {why}"))
 }
 
 /// A job that has started.
@@ -137,14 +227,7 @@ pub(super) struct Allocation {
 impl Allocation {
     /// Submits the job, and waits until it has started. A failure deletes it.
     pub fn request(request: &Request<'_>) -> Result<(Allocation, Signals), Failure> {
-        if let Some((name, _)) = request.given.iter().find(|(name, _)| FOR_BATCH_JOBS.contains(name)) {
-            return Err(Failure::new(format!("--{name} cannot be honoured: it is for sbatch")));
-        }
-        for name in ["get-user-env", "verbose"] {
-            if request.given.iter().any(|(option, _)| *option == name) {
-                warn(&format!("--{name} has no effect on an allocation"));
-            }
-        }
+        request.check()?;
         let (submitter, token) = (Submitter::find()?, disk::unique());
         let command =
             request.words.first().filter(|word| !word.is_empty()).map_or(request.name, String::as_str);
@@ -217,38 +300,23 @@ fn await_grant(
     request: &Request<'_>,
     signals: &Signals,
 ) -> Result<BTreeMap<String, String>, Failure> {
-    let unable = |why: &str| Failure::new(format!("Unable to allocate resources: {why}"));
-    let (begun, mut job) = (Instant::now(), wait::Start::new(layout, id, false));
-    let (mut due, mut patience, mut has_waited) = (begun + POLL / 2, request.patience, false);
+    let mut waiting = Waiting::new(layout, id, request);
+    let mut due = Instant::now() + POLL / 2;
     loop {
-        if signals.next(Duration::ZERO).is_some_and(|(signal, _)| ENDING.contains(&signal)) {
-            request.voice.info(&format!("Job allocation {id} has been revoked"));
-            return Err(Failure::silent(1));
-        }
-        let received = receiver.receive()?;
-        if let Received::Frame(Frame::Granted(variables)) = received {
-            if has_waited {
-                request.voice.info(&format!("job {id} has been allocated resources"));
+        waiting.heed(signals, Duration::ZERO)?;
+        match receiver.receive()? {
+            Received::Frame(Frame::Granted(variables)) => {
+                if waiting.has_waited {
+                    request.voice.info(&format!("job {id} has been allocated resources"));
+                }
+                return Ok(variables);
             }
-            return Ok(variables);
-        }
-        if received != Received::End && Instant::now() < due {
-            continue;
-        }
-        due = Instant::now() + POLL / 2;
-        if patience.take_if(|patience| begun.elapsed() >= *patience).is_some() {
-            job = wait::Start::new(layout, id, true);
-        }
-        let progress =
-            job.progress().map_err(|failure| unable(failure.text.trim_end_matches(wait::NOW_ADVICE)))?;
-        if received == Received::End || progress == Progress::Over {
-            return Err(unable(&format!("job {id} has ended before it began; sacct -j {id} says why")));
-        }
-        if progress == Progress::Waiting
-            && begun.elapsed() >= REPORT_AFTER
-            && !std::mem::replace(&mut has_waited, true)
-        {
-            request.voice.info(&format!("job {id} queued and waiting for resources"));
+            Received::End => return waiting.progress(signals, Duration::ZERO).and(Err(waiting.has_ended())),
+            _ if Instant::now() < due => {}
+            _ => {
+                waiting.progress(signals, Duration::ZERO)?;
+                due = Instant::now() + POLL / 2;
+            }
         }
     }
 }

@@ -2,8 +2,10 @@
 
 mod update;
 
+use std::io::Write;
 use std::time::{Duration, Instant};
 
+use files::{At, version};
 use nix::sys::signal::{SigSet, Signal};
 use plan::{Command, JobId, Ranges, Refusal};
 use queue::recover::Follower;
@@ -11,8 +13,8 @@ use queue::variables::RUN;
 use queue::view::View;
 
 use super::JobRef;
-use crate::Failure;
 use crate::job::change::Changes;
+use crate::{Failure, Output};
 
 pub(crate) use update::update;
 
@@ -99,6 +101,35 @@ pub(crate) fn suspend(words: &[String], on: bool) -> Result<(), Failure> {
     each(words, |changes, job, tasks| ensure(changes, Command::Suspend { job, tasks, on })).map(drop)
 }
 
+/// Queues tasks again that have ended.
+fn revive(changes: &mut Changes, job: JobId, tasks: Option<Ranges>, hold: bool) -> Result<(), Refusal> {
+    version::require(changes.view.layout.root(), version::SCHEDULER_6, "the requeue of a job that has ended")
+        .map_err(|error| Refusal::Invalid(error.to_string()))?;
+    changes.attempt(Command::Revive { job, tasks, hold }).map_err(|refusal| match refusal {
+        Refusal::AlreadyDone => Refusal::Invalid("Job is pending execution".into()),
+        Refusal::Invalid(_) => Refusal::Invalid("Requested operation is presently disabled".into()),
+        other => other,
+    })
+}
+
+/// `write batch_script`. The file `-` is the standard output.
+pub(crate) fn write_script(out: &mut Output, word: &str, file: Option<&String>) -> Result<(), Failure> {
+    let view = crate::job::view::load(crate::find::layout()?)?;
+    let id = JobRef::parse(word).map(|meant| meant.resolve_live(&view.queue).job);
+    let mut known =
+        view.queue.jobs.values().map(|job| &job.new).chain(view.queue.finished.iter().map(|job| &job.new));
+    let failure = |why| Failure::verbatim(&format!("job script retrieval failed: {why}"), 1);
+    let new = known.find(|new| Some(new.id) == id).ok_or_else(|| failure("Invalid job id specified"))?;
+    let (_, script) =
+        view.submission(new)?.ok_or_else(|| failure("it is another user's, or is no longer kept"))?;
+    let path = file.cloned().unwrap_or_else(|| format!("slurm-{}.sh", new.id));
+    if path == "-" {
+        return Ok(out.write_all(&script)?);
+    }
+    std::fs::write(&path, script).at("write", path.as_ref())?;
+    Ok(writeln!(out, "batch script for job {} written to {path}", new.id)?)
+}
+
 /// `requeue` and `requeuehold`.
 ///
 /// A job may requeue itself, and exit as soon as this returns. So inside a job this outlasts the SIGTERM that it causes,
@@ -111,16 +142,11 @@ pub(crate) fn requeue(words: &[String], holds: bool) -> Result<(), Failure> {
     }
     let mut keys = Vec::new();
     let changes = each(words, |changes, job, tasks| {
-        let found = changes.view.queue.jobs.get(&job).ok_or(Refusal::NoSuchJob)?;
-        let runs: Vec<_> =
-            found.runs_among(tasks.as_ref()).map(|(key, run)| (key, run.allocation.rerun)).collect();
+        let found = changes.view.queue.jobs.get(&job);
+        let runs = found.into_iter().flat_map(|found| found.runs_among(tasks.as_ref()));
+        let runs: Vec<_> = runs.map(|(key, run)| (key, run.allocation.rerun)).collect();
         if runs.is_empty() {
-            let is_waiting = found.waiting.iter().any(|place| {
-                tasks.as_ref().is_none_or(|tasks| tasks.contains(found.new.tasks().task(place).0))
-            });
-            return Err(Refusal::Invalid(
-                if is_waiting { "Job is pending execution" } else { "Job has already finished" }.into(),
-            ));
+            return revive(changes, job, tasks, holds);
         }
         if runs.iter().any(|(_, is_rerunnable)| !is_rerunnable) {
             return Err(Refusal::Invalid("Requested operation is presently disabled".into()));

@@ -10,17 +10,20 @@ mod allocation;
 mod control;
 pub(crate) mod import;
 mod job_ref;
+mod json;
 mod listing;
 pub mod report;
 mod reservations;
 mod sacct;
 mod salloc;
 mod sbatch;
+mod sbcast;
 mod scancel;
 mod scontrol;
 mod seff;
 mod signals;
 mod sinfo;
+mod sprio;
 mod squeue;
 mod srun;
 mod sstat;
@@ -40,6 +43,7 @@ pub const COMMANDS: &[(&str, Main)] = &[
     ("sbatch", sbatch::main),
     ("srun", srun::main),
     ("salloc", salloc::main),
+    ("sbcast", sbcast::main),
     // Control.
     ("scancel", scancel::main),
     ("scontrol", scontrol::main),
@@ -51,6 +55,8 @@ pub const COMMANDS: &[(&str, Main)] = &[
     ("sinfo", sinfo::main),
     ("sacctmgr", accounts::sacctmgr),
     ("sshare", accounts::sshare),
+    ("sprio", sprio::main),
+    ("sreport", accounts::sreport),
 ];
 
 /// The answer to `--version`. Clients choose their options by the number, which is that of the Slurm that they get.

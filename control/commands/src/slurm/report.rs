@@ -14,6 +14,7 @@ use plan::ids::plain_number;
 use plan::slurm::State;
 use plan::{JobId, Ranges};
 use queue::accounting::{self, Wanted};
+use queue::listing;
 use queue::rows::number_list;
 use queue::view::View;
 
@@ -156,7 +157,7 @@ impl Search {
     }
 
     fn selects_end(&self, entry: &Entry) -> bool {
-        fits(&self.state, end_in_words(entry.state))
+        fits(&self.state, listing::State::Ended(entry.state).words())
             && fits(&self.queue, &entry.queue)
             && (self.host.is_empty() || entry.hosts.contains(&self.host))
             && self.selects(
@@ -170,43 +171,6 @@ impl Search {
 /// The states in which a task ends, in words.
 pub const ENDS: [&str; 7] =
     ["completed", "failed", "cancelled", "out of time", "out of memory", "host failed", "preempted"];
-
-fn end_in_words(state: State) -> &'static str {
-    match state {
-        State::Completed => "completed",
-        State::Failed => "failed",
-        State::Cancelled => "cancelled",
-        State::Timeout => "out of time",
-        State::OutOfMemory => "out of memory",
-        State::NodeFail => "host failed",
-        State::Requeued => "requeued",
-        State::Preempted => "preempted",
-    }
-}
-
-fn state_of(row: &JobRow<'_>) -> &'static str {
-    let down = &row.listing.view.queue.down;
-    match row.stage {
-        _ if row.run.is_some_and(|run| run.hosts().any(|host| down.contains(host))) => "host is down",
-        Stage::Pending if row.reason == "ErrorState" => "in error state",
-        Stage::Pending if row.reason == "Dependency" => "waiting for another job",
-        Stage::Pending if row.reason == "DependencyNeverSatisfied" => "can never start",
-        Stage::Pending if row.reason.starts_with("JobHeld") => "held",
-        Stage::Pending => "waiting",
-        Stage::Running => "running",
-        Stage::Suspended => "suspended",
-        Stage::Completing => "ending",
-        Stage::Ended(state) => end_in_words(state),
-    }
-}
-
-fn has_failed(row: &JobRow<'_>) -> bool {
-    let is_bad_end = matches!(
-        row.stage,
-        Stage::Ended(State::Failed | State::Timeout | State::OutOfMemory | State::NodeFail)
-    );
-    is_bad_end || row.reason == "ErrorState"
-}
 
 fn ending_of(row: &JobRow<'_>) -> String {
     let Stage::Ended(state) = row.stage else { return String::new() };
@@ -263,8 +227,8 @@ fn task_of(row: &JobRow<'_>) -> Task {
         queue: row.partition.clone(),
         hosts: row.hosts.iter().map(|host| (*host).to_owned()).collect(),
         slots: row.cpus,
-        state: state_of(row),
-        has_failed: has_failed(row),
+        state: row.state.words(),
+        has_failed: row.state.is_failure(),
         ending: ending_of(row),
         submitted_s: row.submitted_s,
         started_s: row.started_s,
@@ -302,10 +266,10 @@ pub fn job(root: &Path, name: JobName) -> Result<JobReport, Failure> {
         Wanted { jobs: jobs.ids().collect(), lines_max: Some(SEARCHED_LINES_MAX), ..Wanted::default() };
     let listing = Listing::new(view, Some(&wanted), Units::Fitting)?;
     let mut rows = listing.rows(&jobs, false);
-    rows.sort_by_key(|row| (!has_failed(row), row.ended_s.is_some()));
+    rows.sort_by_key(|row| (!row.state.is_failure(), row.ended_s.is_some()));
     let mut counts = BTreeMap::new();
     for row in &rows {
-        *counts.entry(state_of(row)).or_insert(0) += count_of(row);
+        *counts.entry(row.state.words()).or_insert(0) += count_of(row);
     }
     let mut reader = StepReader::with_live_usage(&listing);
     let mut tasks = Vec::new();
@@ -362,7 +326,7 @@ pub fn ended(root: &Path, search: &Search) -> Result<Vec<Task>, Failure> {
     let selects = |row: &JobRow<'_>| match row.entry {
         Some(entry) => search.selects_end(entry),
         None => {
-            fits(&search.state, state_of(row))
+            fits(&search.state, row.state.words())
                 && search.queue.is_empty()
                 && search.host.is_empty()
                 && search.selects(row.id.0, row.name, [row.owner, row.group, row.account.unwrap_or_default()])

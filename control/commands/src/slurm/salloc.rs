@@ -17,13 +17,14 @@ use queue::variables::{RUN, STEPS};
 
 use super::allocation::{Allocation, End, Request, Voice, X11, take, take_patience, take_x11};
 use super::signals::Signals;
+use super::submit::components;
 use super::{USAGE_ERROR, VERSION, submit};
-use crate::job::options::getopt::{self, Known, Takes};
+use crate::job::options::getopt::{Known, Takes};
 use crate::job::options::slurm::OPTIONS;
 use crate::{Failure, text_args};
 
 const HELP: &str = "\
-usage: salloc [options] [command [arguments]]
+usage: salloc [options [: options]...] [command [arguments]]
 
 Gets an allocation, and runs the command or your shell on this host. srun in it starts tasks on the allocated hosts.
 The allocation ends with the command, whose exit code is that of salloc. It takes the resource options of sbatch, and:
@@ -31,6 +32,7 @@ The allocation ends with the command, whose exit code is that of salloc. It take
   -I, --immediate[=SECONDS]     fail unless the job starts at once, or in this time
   -K, --kill-command[=SIGNAL]   signal the command when the job is cancelled or out of time (default: TERM)
   --x11[=all|first|last]        give the tasks of each step your X display
+  --no-shell                    run nothing, and leave the job until scancel or its time limit; srun --jobid uses it
   --bell                        ring the terminal's bell when the job starts
   -Q, --quiet                   print only errors
   --help                        this text
@@ -48,7 +50,7 @@ const OWN: &[Known] = &[
     ("version", Some('V'), Takes::Nothing),
 ];
 /// The options that are refused, besides those that no job can have.
-const REFUSED: [&str; 5] = ["no-shell", "input", "output", "error", "export"];
+const REFUSED: [&str; 4] = ["input", "output", "error", "export"];
 /// The job's variables that describe a process on its first host.
 const OF_A_TASK: [&str; 7] = [
     "SLURM_PROCID",
@@ -66,8 +68,11 @@ pub(crate) fn main(args: Vec<OsString>) -> ExitCode {
 }
 
 fn salloc(args: Vec<OsString>) -> Result<(), Failure> {
-    let (mut given, mut words) = getopt::parse(&[&[OWN, OPTIONS].concat()], text_args(args)?, true)
+    let (mut all, mut words) = components::parse(&[&[OWN, OPTIONS].concat()], text_args(args)?)
         .map_err(|text| Failure { text, code: USAGE_ERROR })?;
+    all.iter().try_for_each(|own| submit::check_together(own))?;
+    let mut given = [submit::from_environment("SALLOC"), all.remove(0)].concat();
+    submit::show_options("salloc", &given);
     if take(&mut given, "help").or(take(&mut given, "usage")).is_some() {
         return Ok(std::io::stdout().write_all(HELP.as_bytes())?);
     }
@@ -77,19 +82,25 @@ fn salloc(args: Vec<OsString>) -> Result<(), Failure> {
     if let Some((name, _)) = given.iter().find(|(name, _)| REFUSED.contains(name)) {
         return Err(Failure::new(format!("--{name} cannot be honoured")));
     }
-    submit::check_together(&given)?;
+    let has_no_shell = take(&mut given, "no-shell").is_some();
     let bell = given.extract_if(.., |(name, _)| name.ends_with("bell")).last();
     let x11 = take_x11(&mut given)?;
     let voice = Voice { command: "salloc", is_quiet: take(&mut given, "quiet").is_some() };
     let (patience, warning) =
         (take_patience(&mut given)?, take(&mut given, "kill-command").map(signal).transpose()?);
+    all.insert(0, given);
+    if has_no_shell {
+        let id = Request { voice, name: "no-shell", words: &[], given: &all, patience }.hold()?;
+        voice.info(&format!("Granted job allocation {id}"));
+        return Ok(());
+    }
     if words.is_empty() {
         let shell = std::env::var("SHELL").ok().filter(|shell| !shell.is_empty());
         words.push(shell.unwrap_or_else(|| "/bin/sh".into()));
     }
-    let given = [submit::from_environment("SALLOC"), given].concat();
+
     let (allocation, signals) =
-        Allocation::request(&Request { voice, name: "interactive", words: &words, given: &given, patience })?;
+        Allocation::request(&Request { voice, name: "interactive", words: &words, given: &all, patience })?;
     voice.info(&format!("Granted job allocation {}", allocation.id));
     if bell.is_some_and(|(name, _)| name == "bell") && std::io::stderr().is_terminal() {
         let _closed_is_fine = std::io::stderr().write_all(b"\x07");

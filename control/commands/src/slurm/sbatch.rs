@@ -14,6 +14,7 @@ use plan::slurm::State;
 use queue::accounting;
 use queue::limits::SUBMISSION_MAX;
 
+use super::submit::components;
 use super::{USAGE_ERROR, VERSION, submit};
 use crate::grid_engine::{qsub, wait};
 use crate::job::options::getopt::{self, Given, Known, Takes};
@@ -23,10 +24,11 @@ use crate::job::submit::Submitter;
 use crate::{Failure, text_args, warn, warnings};
 
 const HELP: &str = "\
-usage: sbatch [options] [script [arguments]]
+usage: sbatch [options [: options]...] [script [arguments]]
 
 Submits a job. Without a script or --wrap, it is read from standard input. Its #SBATCH lines hold options too, up to
 its first command. Variables such as SBATCH_PARTITION win over those, and the command line wins over both.
+A : between options, or a line #SBATCH hetjob, begins the next component of a heterogeneous job.
 
 The job
   -J, --job-name NAME        (default: the script's)
@@ -47,7 +49,7 @@ Resources
   -q, --qos NAME; --reservation NAME; -M, --clusters NAME
   -N, --nodes N[-MAX]; -n, --ntasks N; --ntasks-per-node N; -c, --cpus-per-task N; --mincpus N
   -O, --overcommit           the tasks of a node share the CPUs of one
-  --mem SIZE; --mem-per-cpu SIZE; --mem-per-gpu SIZE    in MiB, or with K, M, G or T
+  --mem SIZE; --mem-per-cpu SIZE; --mem-per-gpu SIZE    in MiB, or with K, M, G or T; --mem=0 is all of a node
   --tmp SIZE                 the least size of a node's temporary disk
   --gres NAME[:TYPE][:N],...; -L, --licenses NAME[:N],...
   -G, --gpus [TYPE:]N; --gpus-per-node [TYPE:]N; --gpus-per-socket [TYPE:]N; --gpus-per-task [TYPE:]N
@@ -57,7 +59,7 @@ Resources
   --ntasks-per-socket N; --ntasks-per-core N; --hint [no]multithread|compute_bound|memory_bound
   -C, --constraint FEATURES  boolean resources, with &, | and parentheses; --prefer FEATURES only prefers them
   -w, --nodelist HOSTS; -x, --exclude HOSTS; -F, --nodefile FILE    HOSTS with a / is a file
-  --exclusive                share no host, and get all of its GPUs
+  --exclusive                share no host, and get all of its GPUs; --exclusive=user shares only with your jobs
   -m, --distribution block|cyclic    the order of the ranks in its steps
   --nice[=N]                 lower the priority
 
@@ -69,11 +71,11 @@ Control
   -b, --begin TIME           such as 2027-03-01T08:00, 16:00 or now+1hour
   --requeue, --no-requeue    whether it may run again (default: it may)
   --signal [B:]SIGNAL[@SECONDS]    before the time limit, to the tasks of srun, or with B: to the script
-  --mail-type BEGIN,END,FAIL,REQUEUE,ALL,ARRAY_TASKS; --mail-user ADDRESS
+  --mail-type BEGIN,END,FAIL,REQUEUE,ALL,TIME_LIMIT[_50|_80|_90],ARRAY_TASKS; --mail-user ADDRESS
 
 This command
   --parsable                 print only the number
-  -Q, --quiet                print nothing
+  -Q, --quiet                print nothing; -v, --verbose lists the options in force
   -W, --wait                 wait for the end; the exit code is the job's
   --test-only                check the job, and do not submit it
   --ignore-pbs               submit a script that has only #PBS lines
@@ -101,7 +103,8 @@ fn last<'a>(given: &'a [Given], name: &str) -> Option<&'a str> {
 
 fn sbatch(args: Vec<OsString>) -> Result<(), Failure> {
     let usage_error = |text| Failure { text, code: USAGE_ERROR };
-    let (command_line, words) = getopt::parse(TABLES, text_args(args)?, true).map_err(usage_error)?;
+    let (of_command_line, words) = components::parse(TABLES, text_args(args)?).map_err(usage_error)?;
+    let command_line = of_command_line.concat();
     match ["help", "usage", "version"].into_iter().find(|name| last(&command_line, name).is_some()) {
         Some("version") => return Ok(writeln!(std::io::stdout(), "{VERSION}")?),
         Some(_) => return Ok(std::io::stdout().write_all(HELP.as_bytes())?),
@@ -110,7 +113,7 @@ fn sbatch(args: Vec<OsString>) -> Result<(), Failure> {
     let (submitter, path, wrapped) = (Submitter::find()?, words.first(), last(&command_line, "wrap"));
     let (name, script, mut given) = match (wrapped, path) {
         (Some(_), Some(_)) => return Err(Failure::new("Script arguments not permitted with --wrap option")),
-        (Some(line), None) => ("wrap", format!("#!/bin/sh\n{line}\n").into_bytes(), Vec::new()),
+        (Some(line), None) => ("wrap", format!("#!/bin/sh\n{line}\n").into_bytes(), vec![Vec::new()]),
         (None, _) => {
             let script = read_script(path)?;
             let given =
@@ -118,12 +121,14 @@ fn sbatch(args: Vec<OsString>) -> Result<(), Failure> {
             (path.and_then(|path| path.rsplit('/').next()).unwrap_or("sbatch"), script, given)
         }
     };
-    [&given, &command_line].into_iter().try_for_each(|source| submit::check_together(source))?;
-    given.extend(submit::from_environment("SBATCH"));
-    given.extend(command_line.iter().cloned());
-    let [is_test, is_quiet] = ["test-only", "quiet"].map(|name| last(&given, name).is_some());
-    given.retain(|(name, _)| OWN.iter().all(|(own, ..)| own != name));
-
+    given.iter().chain(&of_command_line).try_for_each(|source| submit::check_together(source))?;
+    components::merge(&mut given, vec![submit::from_environment("SBATCH")]);
+    components::merge(&mut given, of_command_line);
+    let [is_test, is_quiet] = ["test-only", "quiet"].map(|name| last(&given[0], name).is_some());
+    for own in &mut given {
+        submit::show_options("sbatch", own);
+        own.retain(|(name, _)| OWN.iter().all(|(known, ..)| known != name));
+    }
     let file = path.map(|path| Path::new(&submitter.here).join(path).to_string_lossy().into_owned());
     let mut blank = submitter.blank(name.to_owned(), file.unwrap_or_default());
     blank.args = words.iter().skip(1).cloned().collect();
@@ -174,8 +179,9 @@ fn read_script(path: Option<&String>) -> Result<Vec<u8>, Failure> {
     Ok(script)
 }
 
-/// The options in the `#SBATCH` lines before the script's first command.
-fn directives(script: &str, ignores_pbs: bool) -> Result<Vec<Given>, Failure> {
+/// The options of each component in the `#SBATCH` lines before the script's first command.
+fn directives(script: &str, ignores_pbs: bool) -> Result<Vec<Vec<Given>>, Failure> {
+    let mut earlier = Vec::new();
     let (mut given, mut has_begun, mut pbs) = (Vec::new(), false, None);
     let mut lsf = None;
     for (line, number) in script.lines().zip(1..) {
@@ -200,6 +206,12 @@ fn directives(script: &str, ignores_pbs: bool) -> Result<Vec<Given>, Failure> {
             |text| Failure { text: format!("line {number} of the script: {text}"), code: USAGE_ERROR };
         let (options, rest) =
             text::split(body).and_then(|words| getopt::parse(TABLES, words, true)).map_err(wrong)?;
+        if matches!(&rest[..], [word] if word.eq_ignore_ascii_case("hetjob") || word.eq_ignore_ascii_case("packjob"))
+        {
+            given.extend(options);
+            earlier.push(std::mem::take(&mut given));
+            continue;
+        }
         if let Some(word) = rest.first().map(String::as_str).or(last(&options, "wrap").map(|_| "--wrap")) {
             return Err(wrong(format!("Invalid directive found in batch script: {word}")));
         }
@@ -217,7 +229,8 @@ fn directives(script: &str, ignores_pbs: bool) -> Result<Vec<Given>, Failure> {
     if let Some(number) = pbs.or(lsf).filter(|_| last(&given, "ignore-pbs").is_none()) {
         warn(&format!("line {number} of the script is ignored: sbatch reads no #PBS or #BSUB lines"));
     }
-    Ok(given)
+    earlier.push(given);
+    Ok(earlier)
 }
 
 /// Waits for the job's end. The exit code is the largest of its tasks; 1 for a task that has failed without one.
@@ -252,13 +265,13 @@ mod tests {
         let script = "#!/bin/sh\n#SBATCH -J \"a b\" -Ht 7 # why\n\n # note\n#$ -N x\n#SBATCH_X=1\ntrue\n#SBATCH -p late\n";
         let expected =
             [("job-name", "a b"), ("hold", ""), ("time", "7")].map(|(name, value)| (name, value.to_owned()));
-        assert_eq!(directives(script, false).unwrap(), expected);
+        assert_eq!(directives(script, false).unwrap(), [expected]);
         for (line, cause) in
-            [("#SBATCH --nosuch", "--nosuch"), ("#SBATCH hetjob", "hetjob"), ("#PBS -N x", "qsub")]
+            [("#SBATCH --nosuch", "--nosuch"), ("#SBATCH nojob", "nojob"), ("#PBS -N x", "qsub")]
         {
             let text = directives(&format!("#!/bin/sh\n{line}\n"), false).unwrap_err().text;
             assert!(text.starts_with("line 2 of the script") && text.contains(cause), "{text}");
         }
-        assert!(directives("#!/bin/sh\n#PBS -N x\n", true).unwrap().is_empty());
+        assert!(directives("#!/bin/sh\n#PBS -N x\n", true).unwrap()[0].is_empty());
     }
 }

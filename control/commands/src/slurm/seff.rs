@@ -1,12 +1,14 @@
 //! `seff`: how much of its CPUs and memory a job has used. The lines are those of Slurm's script, which tools parse.
 //! The lines about the filesystem follow them.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io::Write;
 use std::process::ExitCode;
 
 use plan::slurm::State;
 use queue::accounting::Wanted;
+use queue::{heartbeat, usage};
 
 use super::listing::Arguments;
 use super::listing::efficiency::Efficiency;
@@ -19,7 +21,7 @@ use crate::{Failure, Output};
 const HELP: &str = "\
 usage: seff JOB
 
-Shows how much of its CPUs and its memory a job has used. JOB can be a task, such as 12_3. An array shows each task.
+Shows how much of its CPUs, memory and GPUs a job has used. JOB can be a task, such as 12_3. An array shows each task.
 The figures of a job that runs are up to 30 seconds old. A job that has ended also shows its use of the filesystem,
 and whether it spent its time on tiny reads, flushes or polling.
 
@@ -73,6 +75,15 @@ fn write_job(out: &mut Output, row: &JobRow<'_>) -> Result<(), Failure> {
     Ok(())
 }
 
+/// The utilization of the GPUs of a job that runs.
+fn present_gpu_busy(row: &JobRow<'_>) -> Result<Option<f64>, Failure> {
+    let Some(run) = row.run.filter(|_| row.gpus > 0) else { return Ok(None) };
+    let view = &row.listing.view;
+    let statuses = run.hosts().map(|host| Ok((host, heartbeat::read(&view.layout, host)?)));
+    let statuses = statuses.collect::<files::Result<BTreeMap<_, _>>>()?;
+    Ok(usage::gpu_busy(&view.settings, run, |host| statuses.get(host)?.as_ref()))
+}
+
 fn write_usage(out: &mut Output, row: &JobRow<'_>, usage: &Efficiency) -> Result<(), Failure> {
     let Efficiency { cpu_s, core_s, memory_bytes: used, requested_bytes: requested, .. } = *usage;
     writeln!(out, "CPU Utilized: {}", long_duration(cpu_s))?;
@@ -87,6 +98,12 @@ fn write_usage(out: &mut Output, row: &JobRow<'_>, usage: &Efficiency) -> Result
         let unit = if is_per_host { "node" } else { "core" };
         writeln!(out, "Memory Utilized: {} (estimated maximum)", size(used))?;
         writeln!(out, "{efficiency} ({}/{unit})", size(each))?;
+    }
+    let gpu_time = long_duration(row.elapsed_s().saturating_mul(row.gpus));
+    match (usage.gpu_busy, present_gpu_busy(row)?) {
+        (Some(busy), _) => writeln!(out, "GPU Efficiency: {busy}.00% of {gpu_time} GPU-walltime")?,
+        (None, Some(busy)) => writeln!(out, "GPU Efficiency: {busy:.2}% at present")?,
+        (None, None) => {}
     }
     if row.ended_s.is_none() {
         writeln!(out, "WARNING: Efficiency statistics may be misleading for RUNNING jobs.")?;

@@ -13,18 +13,22 @@ use plan::request::is_default;
 use plan::slurm::TASK_NUMBER_MAX;
 use queue::submission::{Dialect, Spec};
 
+pub(super) mod components;
 mod variables;
+mod verbose;
 mod words;
 
 pub(crate) use variables::from_environment;
+pub(crate) use verbose::show_options;
 
 use super::USAGE_ERROR;
 use crate::job::options::getopt::Given;
 use crate::job::options::slurm::{MEMORY, Refused, for_job};
 use crate::job::options::{self, Options};
+use crate::job::refusal::Refusal;
 use crate::job::submit::{Submitter, umask};
 use crate::job::{feasible, public};
-use crate::{Failure, UNABLE, warn};
+use crate::{Failure, warn};
 use words::{BAD_ARRAY, BAD_DEPENDENCY, BAD_GRES, NO_SUCH_NODES, in_slurms_terms, refusal, words_for};
 
 /// Refuses the options of one source that exclude each other. Between sources, the later one wins.
@@ -67,16 +71,12 @@ pub(super) fn default_partition(layout: &Layout, settings: &Settings) -> usize {
     )
 }
 
-/// Puts options into a job, and checks it. `spec` has the job's default name, and its command for `scontrol show job`.
-pub(crate) fn prepare(
-    submitter: &Submitter,
-    mut spec: Spec,
-    given: &[Given],
-) -> Result<(Spec, Options), Failure> {
+/// The options of one component, with the defaults of the site.
+fn options_of(submitter: &Submitter, spec: &Spec, given: &[Given]) -> Result<Options, Failure> {
     let own = for_job(given, &spec.name).map_err(|Refused { option, text }| match option {
-        "array" => refusal(&spec, &text, BAD_ARRAY),
-        "dependency" => refusal(&spec, &text, BAD_DEPENDENCY),
-        "gres" => refusal(&spec, &text, BAD_GRES),
+        "array" => refusal(spec, &text, BAD_ARRAY),
+        "dependency" => refusal(spec, &text, BAD_DEPENDENCY),
+        "gres" => refusal(spec, &text, BAD_GRES),
         "time" | "begin" | "signal" | "mem" | "mem-per-cpu" | "mem-per-gpu" | "tmp" => {
             Failure { text, code: USAGE_ERROR }
         }
@@ -84,49 +84,66 @@ pub(crate) fn prepare(
     })?;
     if let Some(conflict) = own.conflicts.first() {
         let is_about_gpus = ["gpu", "gres"].iter().any(|word| conflict.contains(word));
-        return Err(refusal(&spec, conflict, if is_about_gpus { BAD_GRES } else { "" }));
+        return Err(refusal(spec, conflict, if is_about_gpus { BAD_GRES } else { "" }));
     }
     let mut options = options::site_defaults(&submitter.layout).map_err(Failure::new)?;
     let default = submitter.settings.queues.get(default_among(&options, &submitter.settings));
     options.queues = default.map(|queue| vec![queue.name.clone()]);
     options.merge(own);
     if options.array.as_ref().is_some_and(|tasks| tasks.range.last > TASK_NUMBER_MAX) {
-        return Err(refusal(
-            &spec,
-            &format!("--array takes task numbers up to {TASK_NUMBER_MAX}"),
-            BAD_ARRAY,
-        ));
+        return Err(refusal(spec, &format!("--array takes task numbers up to {TASK_NUMBER_MAX}"), BAD_ARRAY));
     }
     options.account = options.account.as_deref().map(|name| known_as(&submitter.settings.projects, name));
     options.qos = options.qos.as_deref().map(|name| known_as(&submitter.settings.qos, name));
     let project = options.account.as_ref().and_then(|account| project_of(account, &submitter.settings));
     options.project = project.or(options.project.take());
+    Ok(options)
+}
+
+/// Puts the options of its components into a job, and checks it. `spec` has the job's default name, and its command for
+/// `scontrol show job`.
+pub(crate) fn prepare(
+    submitter: &Submitter,
+    mut spec: Spec,
+    components: &[Vec<Given>],
+) -> Result<(Spec, Options), Failure> {
+    let components = components::complete(components);
+    let mut all = components.iter().map(|given| options_of(submitter, &spec, given));
+    let mut options = all.next().transpose()?.unwrap_or_default();
+    options.components = all.collect::<Result<_, _>>()?;
+    if options.array.is_some() && !options.components.is_empty() {
+        return Err(refusal(&spec, "a heterogeneous job cannot be an array", BAD_ARRAY));
+    }
+    options.warnings.extend(options.components.iter().flat_map(|own| own.warnings.clone()));
     if let Some(Dialect::Slurm(slurm)) = &mut options.dialect {
         slurm.umask = Some(umask());
     }
     if let Some(job) = &mut options.slurm {
+        job.components = options.components.iter().filter_map(|own| own.slurm.as_deref().cloned()).collect();
         job.command = public::line(&[std::slice::from_ref(&spec.script_file), &spec.args].concat());
         let args = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
         job.submit_line = public::submit_line(&args.collect::<Vec<_>>());
     }
-    if let Err(rejection) = submitter.try_complete(&mut spec, &options)? {
-        return Err(refusal(&spec, &in_slurms_terms(&rejection.text), words_for(&rejection.subject)));
+    if let Err(refused) = submitter.complete(&mut spec, &options) {
+        return Err(in_slurms_words(&spec, refused));
     }
-    check_feasible(submitter, &spec, is_narrowed(given))?;
+    check_feasible(submitter, &spec)?;
     Ok((spec, options))
 }
 
-/// Whether Slurm would add nodes to those of `--nodelist` for the tasks. Here the list fixes the nodes.
-fn is_narrowed(given: &[Given]) -> bool {
-    let has = |name: &str| {
-        given.iter().rfind(|(option, _)| *option == name).is_some_and(|(_, value)| !value.is_empty())
-    };
-    has("ntasks") && !has("nodes") && (has("nodelist") || has("nodefile"))
+fn in_slurms_words(spec: &Spec, refused: Refusal) -> Failure {
+    match refused {
+        Refusal::Rejected(rejection) => {
+            refusal(spec, &in_slurms_terms(&rejection.text), words_for(&rejection.subject))
+        }
+        Refusal::TooManyJobs { .. } | Refusal::NotStored(_) => refusal(spec, &refused.to_string(), ""),
+        Refusal::Failed(failure) => failure,
+    }
 }
 
 /// Refuses resources that no host has, and warns of a job that has too many CPUs, too much time or more than its
-/// QOS allows. It also refuses a job that only its list of nodes keeps from running (`a_job_that_needs_more_hosts_is_refused`).
-fn check_feasible(submitter: &Submitter, spec: &Spec, is_narrowed: bool) -> Result<(), Failure> {
+/// QOS allows.
+fn check_feasible(submitter: &Submitter, spec: &Spec) -> Result<(), Failure> {
     let obstacles =
         |new: &NewJob| feasible::obstacles(&submitter.layout, &submitter.settings, new, &submitter.me);
     let mut new = submitter.job(spec);
@@ -141,18 +158,17 @@ fn check_feasible(submitter: &Submitter, spec: &Spec, is_narrowed: bool) -> Resu
         let has_total = request.gpus.as_ref().is_some_and(|gpus| gpus.total.is_some_and(|total| total > 1));
         request.parallel = None;
         request.hosts = None;
+        request.components.clear();
+        request.required_hosts.truncate(1);
         request.gpus.iter_mut().for_each(|gpus| gpus.cpus_per_gpu = None);
         let asks_more = !request.hard.is_empty()
             || request.gpus.is_some()
             || request.any_of.is_some()
             || request.tmp_bytes > 0
+            || !request.required_hosts.is_empty()
             || !is_default(&request.cores);
         if has_total || (asks_more && !obstacles(&new)?.is_empty()) {
             return Err(refusal(spec, &reasons, NO_SUCH_NODES));
-        }
-        if is_narrowed {
-            let reason = "--nodelist cannot be honoured: a job gets no other nodes, and these are too few for its tasks";
-            return Err(refusal(spec, reason, NO_SUCH_NODES));
         }
     }
     warn(&format!("no node of the cluster can meet the job's request, so it waits: {reasons}"));
@@ -161,8 +177,7 @@ fn check_feasible(submitter: &Submitter, spec: &Spec, is_narrowed: bool) -> Resu
 
 /// Gives the job its number, and stores it.
 pub(crate) fn store(submitter: &Submitter, spec: &mut Spec, script: &[u8]) -> Result<(), Failure> {
-    let stored = submitter.submit(spec, script);
-    stored.map_err(|failure| refusal(spec, failure.text.trim_start_matches(UNABLE), ""))
+    submitter.submit(spec, script).map_err(|refused| in_slurms_words(spec, refused))
 }
 
 #[cfg(test)]

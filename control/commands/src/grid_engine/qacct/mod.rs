@@ -13,14 +13,15 @@ use files::clock::now_ms;
 use files::layout::Layout;
 use files::{names, pattern, users};
 use nix::unistd::{Gid, Group};
-use plan::accounting::Category;
+use plan::accounting::{Category, Line};
 use plan::ids::plain_number;
 use plan::{JobId, TaskRange};
-use queue::local_time;
+use queue::accounting::{self, Wanted};
 use queue::paths::QueuePaths;
+use queue::{ledger, local_time};
 
 use crate::{Failure, Output, find, run, unknown_option, value_of, warn};
-use lines::{Line, each, last_rotated, search, unwritten};
+use lines::{each, search, unwritten};
 
 const HELP: &str = "\
 usage: qacct [options]
@@ -246,6 +247,10 @@ fn show(out: &mut impl Write, line: &Line<'_>) -> Result<(), Failure> {
     writeln!(out, "{}", "=".repeat(62))?;
     let plain = |n: usize| line.field(n).to_owned();
     let seconds = |n: usize| format!("{:.3}s", line.number(n));
+    let time = |n: usize| match line.field(n).parse() {
+        Ok(0) | Err(_) => "-/-".into(),
+        Ok(seconds) => local_time::long(seconds),
+    };
     let task = line.task().map_or("undefined".to_owned(), |task| task.to_string());
     let failed = match line.field(12) {
         "30" => "30  : application error returned".to_owned(),
@@ -266,9 +271,9 @@ fn show(out: &mut impl Write, line: &Line<'_>) -> Result<(), Failure> {
         ("taskid", task),
         ("account", plain(7)),
         ("priority", plain(8)),
-        ("qsub_time", line.time(9)),
-        ("start_time", line.time(10)),
-        ("end_time", line.time(11)),
+        ("qsub_time", time(9)),
+        ("start_time", time(10)),
+        ("end_time", time(11)),
         ("granted_pe", plain(34)),
         ("slots", plain(35)),
         ("failed", failed.trim_end().to_owned()),
@@ -297,7 +302,7 @@ fn show(out: &mut impl Write, line: &Line<'_>) -> Result<(), Failure> {
         ("iow", seconds(41)),
         ("maxvmem", if line.number(43) > 0.0 { kib(line.number(43) / 1024.0) } else { "0.000B".into() }),
         ("arid", if line.field(44) == "0" { "undefined".into() } else { plain(44) }),
-        ("ar_sub_time", if line.field(45) == "0" { "undefined".into() } else { line.time(45) }),
+        ("ar_sub_time", if line.field(45) == "0" { "undefined".into() } else { time(45) }),
         ("category", category.requests.to_owned()),
     ];
     let ended_by = category.ended_by.map(|limit| ("ended_by", limit.to_owned()));
@@ -308,18 +313,33 @@ fn show(out: &mut impl Write, line: &Line<'_>) -> Result<(), Failure> {
 }
 
 /// Gives `take` the lines that count for the totals. A period with a beginning reaches into the rotated files.
-fn each_wanted(asked: &Args, mut take: impl FnMut(&Line<'_>) -> Result<(), Failure>) -> Result<(), Failure> {
+fn each_wanted(asked: &Args, mut take: impl FnMut(&Line<'_>)) -> Result<(), Failure> {
+    let mut take = |line: &Line<'_>| {
+        if asked.wants(line) {
+            take(line)
+        }
+    };
     let (path, rotated, unwritten) = match (&asked.file, asked.since_s) {
         (Some(path), _) => (path.clone(), None, Vec::new()),
         (None, Some(since_s)) => {
-            return lines::since(&find::layout()?, since_s, |line| asked.wants(line), take);
+            let layout = find::layout()?;
+            let wanted = Wanted { since_s, is_exhaustive: true, ..Wanted::default() };
+            let found = |_, text: &str| Line::parse(text).iter().for_each(&mut take);
+            return Ok(accounting::search(&layout, &accounting::recent(&layout)?, &wanted, found)?);
         }
         (None, None) => {
             let layout = find::layout()?;
-            (layout.accounting(), last_rotated(&layout)?.map(|rotated| rotated.path), unwritten(&layout)?)
+            (
+                layout.accounting(),
+                ledger::rotated(&layout)?.into_iter().next().map(|(path, _)| path),
+                unwritten(&layout)?,
+            )
         }
     };
-    let exists = each(&path, &unwritten, |line| if asked.wants(line) { take(line) } else { Ok(()) })?;
+    let exists = each(&path, &unwritten, |line| {
+        take(line);
+        Ok(())
+    })?;
     if exists { Ok(()) } else { Err(no_file(&path, rotated.as_deref())) }
 }
 
@@ -336,7 +356,6 @@ fn totals(out: &mut impl Write, asked: &Args) -> Result<(), Failure> {
         for (slot, n) in sum.iter_mut().zip([14, 15, 16, 37, 38, 39, 41]) {
             *slot += line.number(n);
         }
-        Ok(())
     })?;
     let mut head = String::new();
     for (title, _) in &keys {

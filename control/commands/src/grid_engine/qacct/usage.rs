@@ -7,8 +7,8 @@ use std::path::Path;
 use files::layout::Layout;
 use plan::accounting::Entry;
 
-use super::lines;
 use crate::Failure;
+use queue::accounting::{self, Wanted};
 
 /// The starts of the runs that count, in seconds since 1970.
 pub type Period = RangeInclusive<i64>;
@@ -43,22 +43,25 @@ pub struct Used {
 /// The accounting cannot be read.
 pub fn usage(root: &Path, by: By, period: &Period) -> Result<BTreeMap<String, Used>, Failure> {
     let mut totals = BTreeMap::<String, Used>::new();
-    let wants = |line: &lines::Line<'_>| period.contains(&(line.number(10) as i64));
-    lines::since(&Layout::new(root), *period.start(), wants, |line| {
-        let Some(entry) = Entry::parse(line.text()) else { return Ok(()) };
+    let layout = Layout::new(root);
+    let wanted = Wanted { since_s: *period.start(), is_exhaustive: true, ..Wanted::default() };
+    accounting::search(&layout, &accounting::recent(&layout)?, &wanted, |_, line| {
+        let Some(entry) = Entry::parse(line).filter(|entry| period.contains(&entry.started_s.unwrap_or(0)))
+        else {
+            return;
+        };
         let name = match by {
             By::User => entry.owner,
             By::Group => entry.group,
             By::Account => entry.account.unwrap_or_default(),
         };
         let used = totals.entry(name).or_default();
-        let wallclock_s = line.number(14);
+        let wallclock_s = entry.wallclock_s;
         used.runs += 1;
         used.wallclock_s += wallclock_s;
-        used.cpu_s += line.number(37);
+        used.cpu_s += entry.cpu_s;
         used.slot_s += wallclock_s * f64::from(entry.slots);
         used.gpu_s += wallclock_s * entry.gpus as f64;
-        Ok(())
     })?;
     Ok(totals)
 }

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use files::pattern;
 use plan::admission::{any_selects, is_listed, is_named};
 use plan::planner::Rank;
-use plan::{NewJob, Share, Verdict};
+use plan::{NewJob, Share, Verdict, slurm};
+use queue::listing::State;
 use queue::rows::{Kind, Row, of_jobs};
 use queue::view::View;
 
@@ -31,7 +32,9 @@ pub(super) fn select<'a>(view: &'a View, asked: &Args) -> Vec<Row<'a>> {
     {
         let tasks = finished.new.array.map(|array| array.to_string()).unwrap_or_default();
         let is_lost = finished.bad_ends.values().any(|end| end.verdict == Verdict::Lost);
-        let row = Row::new(Kind::Finished, &finished.new, if is_lost { "lost" } else { "z" }, tasks);
+        let (end, letters) =
+            if is_lost { (slurm::State::NodeFail, "lost") } else { (slurm::State::Completed, "z") };
+        let row = Row::new(Kind::Finished, &finished.new, State::Ended(end), letters, tasks);
         let rank = Rank { priority: f64::from(finished.new.priority + 1024) / 2048.0, ..Rank::default() };
         rows.push(Row { at_ms: finished.ended_ms, rank, ..row });
     }
@@ -88,7 +91,7 @@ pub(super) fn are_states(given: &str) -> bool {
 }
 
 fn has_hold(view: &View, row: &Row<'_>, kind: char) -> bool {
-    let (new, is_held) = (row.new, row.state.contains('h'));
+    let (new, is_held) = (row.new, row.letters.contains('h'));
     let any_exists = |jobs: &[plan::JobId]| jobs.iter().any(|id| view.queue.jobs.contains_key(id));
     row.kind == Kind::Pending
         && match kind {
@@ -105,7 +108,7 @@ fn has_hold(view: &View, row: &Row<'_>, kind: char) -> bool {
 /// Grid Engine shows the hold of a running job, and writes a range of two tasks as a list.
 fn respell(row: &mut Row<'_>) {
     if row.kind == Kind::Running && row.new.is_held() {
-        row.state.insert(usize::from(row.state.starts_with('d')), 'h');
+        row.letters.insert(usize::from(row.letters.starts_with('d')), 'h');
     }
     if row.tasks.contains('-') {
         let respelled = row.tasks.split(',').map(|part| match queue::lists::tasks(part, 0) {
@@ -120,9 +123,9 @@ fn has_state(row: &Row<'_>, states: &str) -> bool {
     match row.kind {
         Kind::Finished => states.contains('z'),
         Kind::Running => {
-            states.contains(['r', 'a']) || (states.contains('s') && row.state.contains(['s', 'S', 'T']))
+            states.contains(['r', 'a']) || (states.contains('s') && row.letters.contains(['s', 'S', 'T']))
         }
-        Kind::Pending => states.contains(['p', 'a']) || (states.contains('h') && row.state.contains('h')),
+        Kind::Pending => states.contains(['p', 'a']) || (states.contains('h') && row.letters.contains('h')),
     }
 }
 

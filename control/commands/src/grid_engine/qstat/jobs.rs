@@ -95,7 +95,7 @@ pub(super) fn line(out: &mut impl Write, view: &View, asked: &Args, row: &Row<'_
         write!(
             out,
             "{:<10.10} {:<12.12} {project:<16.16} defaultdep {:<5} ",
-            new.name, new.owner, row.state
+            new.name, new.owner, row.letters
         )?;
         if asked.urgency {
             write!(out, "{:<40}", local_time::short(row.at_ms))?;
@@ -114,7 +114,7 @@ pub(super) fn line(out: &mut impl Write, view: &View, asked: &Args, row: &Row<'_
         write!(out, "{cpu:<10} {memory:<7} {io:<7} {tickets:5.0} {:5} {:5} ", 0, 0)?;
         write!(out, "{:5.0} {:5.0} {:<5.2} ", rank.functional, rank.fair_share, share(view, row))?;
     } else {
-        for (text, width) in [(&new.name, 10), (&new.owner, 12), (&row.state, 5)] {
+        for (text, width) in [(&new.name, 10), (&new.owner, 12), (&row.letters, 5)] {
             let end = text.char_indices().nth(width).map_or(text.len(), |(end, _)| end);
             column(out, &text[..end], width)?;
         }
@@ -243,7 +243,7 @@ fn row_as_xml<W: Write>(xml: &mut Xml<W>, view: &View, asked: &Args, row: &Row<'
         xml.text("JB_project", new.request.project.as_deref().unwrap_or_default())?;
         xml.text("JB_department", "defaultdepartment")?;
     }
-    xml.text("state", &row.state)?;
+    xml.text("state", &row.letters)?;
     if !asked.extended || asked.urgency {
         let name = if row.run.is_some() { "JAT_start_time" } else { "JB_submission_time" };
         xml.text(name, local_time::iso(row.at_ms))?;

@@ -85,9 +85,7 @@ impl Audit {
         let mut spec = Spec { name: "job".into(), dialect: o.dialect.clone(), ..Spec::default() };
         spec.apply(&request::overrides(o, "/here"));
         request::apply_to_submission(o, &mut spec, &self.settings);
-        let mut new = spec.job(0, Default::default(), String::new());
-        request::apply(o, &mut new, &self.settings, None).unwrap();
-        spec.take_over(&new);
+        request::apply(o, spec.editable(0), &self.settings, None).unwrap();
         if let Some(job) = &mut spec.slurm {
             job.options.retain(|name, _| FOR_STEPS.contains(&name.as_str()));
             for shown in
@@ -221,8 +219,7 @@ fn an_option_that_others_make_void_gives_a_warning() {
 fn a_request_is_fitted_to_the_cluster() {
     let mut audit = Audit::new();
     let refusal = |line: &str| {
-        let mut new = Spec::default().job(0, Default::default(), String::new());
-        request::apply(&of_sbatch(line).unwrap(), &mut new, &audit.settings, None)
+        request::apply(&of_sbatch(line).unwrap(), Spec::default().editable(0), &audit.settings, None)
             .err()
             .map(|rejection| rejection.text)
     };

@@ -134,6 +134,12 @@ pub(crate) struct Options {
     pub parallel: Option<Parallel>,
     /// The number of hosts for `parallel`, if its slots do not give that.
     pub hosts: Option<HostCount>,
+    /// `--nodelist`, if the job may need further hosts.
+    pub required_hosts: Option<Vec<String>>,
+    /// `--exclusive=user`.
+    pub excludes_other_users: bool,
+    /// The further components of a heterogeneous job.
+    pub components: Vec<Options>,
     /// Slurm's options for GPUs. `-l gpu` is in `hard`.
     pub gpus: Option<GpuRequest>,
     /// A `--constraint` with alternatives.
@@ -217,9 +223,9 @@ impl Options {
         each!(replace: name directory stdout stderr stdin join binary shell interpreter prefix array task_limit queues
             soft_queues master_queues parallel project account priority job_share reserve start_ms now rerun notify checkpoint
             occasions mail_at mail_to conditions dialect slurm sync validation terminal hosts gpus any_of tmp_bytes
-            cores binding qos reservation clusters);
-        each!(add: variables hard soft after after_arrays context users warnings conflicts lines);
-        each!(or: all_variables snapshot hold singleton terse verify inherit no_stdin verbose help clear);
+            cores binding qos reservation clusters required_hosts);
+        each!(add: variables hard soft after after_arrays context users warnings conflicts lines components);
+        each!(or: all_variables snapshot hold singleton terse verify inherit no_stdin verbose help clear excludes_other_users);
         self.hold_changes += &later.hold_changes;
     }
 

@@ -59,7 +59,11 @@ pub(crate) fn apply(options: &Options, request: &mut Request, settings: &Setting
         request.gpus = None;
         request.any_of = None;
         request.tmp_bytes = 0;
+        request.required_hosts.clear();
     }
+    request.required_hosts =
+        options.required_hosts.clone().unwrap_or(std::mem::take(&mut request.required_hosts));
+    request.excludes_other_users |= options.excludes_other_users;
     if options.parallel.is_some() {
         request.hosts = options.hosts;
         request.gpus.iter_mut().for_each(forget_tasks);

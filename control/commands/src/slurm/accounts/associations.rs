@@ -10,7 +10,9 @@ use queue::editor::kinds::{ACCESS_LIST, Kind};
 use toml_edit::{Table, Value};
 
 use super::Outcome;
-use super::entries::{PROJECT, USER, changed, count, is_user_name, members_of, put_strings, strings};
+use super::entries::{
+    PROJECT, USER, changed, count, gpu_hours, is_user_name, members_of, put_strings, strings,
+};
 use super::fields::title;
 use super::qos::spelled;
 use super::show::{accounts_of, known_users};
@@ -76,13 +78,23 @@ impl Change<'_> {
         match (title(key), &self.accounts) {
             ("QOS", _) => self.set_qos(value)?,
             ("Def QOS", _) => forms::put(&mut self.table, "default_qos", default_qos(self.settings, value)),
-            ("Share", _) if value.eq_ignore_ascii_case("parent") => {
-                return refuse("shares have no hierarchy");
+            ("Share", None) if value.eq_ignore_ascii_case("parent") => {
+                forms::put(&mut self.table, "shares", Some(0.into()))
+            }
+            ("Share", Some(_)) if value.eq_ignore_ascii_case("parent") => {
+                return refuse("each user has shares of their own");
             }
             ("Share", _) => forms::put(&mut self.table, "shares", number()?.map(Value::from)),
             ("Descr" | "Org", None) => self.warnings.push(format!("{key} is not stored")),
-            ("ParentName", None) if value == "root" => {}
-            ("ParentName", None) => return refuse("accounts have no hierarchy"),
+            ("ParentName", None) => {
+                let parent = Some(spelled(&self.settings.projects, value))
+                    .filter(|name| name != "root" || self.settings.projects.contains_key(name));
+                forms::put(&mut self.table, "parent", parent.map(Value::from));
+            }
+            ("GrpTRESMins", None) => match gpu_hours(value) {
+                Ok(hours) => forms::put(&mut self.table, "gpu_hours", hours.map(Value::from)),
+                Err(reason) => return refuse(&reason),
+            },
             ("Def Acct", Some(accounts)) => {
                 let account = spelled(&self.settings.projects, value);
                 if !accounts.contains(&account) {
@@ -276,7 +288,13 @@ pub(super) fn modify_accounts(
 ) -> Result<Outcome, String> {
     let mut names = accounts_named(settings, request);
     names.retain(|name| settings.projects.contains_key(name));
-    let line = |name: &String| format!("C = {:<10} A = {name} of root", settings.cluster_name());
+    let line = |name: &String| {
+        format!(
+            "C = {:<10} A = {name} of {}",
+            settings.cluster_name(),
+            settings.projects[name].parent.as_deref().unwrap_or("root")
+        )
+    };
     let lines: Vec<String> = names.iter().map(line).collect();
     let mut outcome = Outcome::of("Modified account associations...", &lines, "Nothing modified");
     for name in &names {

@@ -54,3 +54,11 @@ pub(crate) fn count(text: &str) -> Result<Option<i64>, String> {
         _ => Ok(number.map(i64::from)),
     }
 }
+
+/// Reads a value of `GrpTRESMins`, and rounds it up to hours. `None` for -1, which removes the budget.
+pub(crate) fn gpu_hours(text: &str) -> Result<Option<i64>, String> {
+    match text.to_ascii_lowercase().strip_prefix("gres/gpu=").filter(|rest| !rest.contains(',')) {
+        Some(minutes) => Ok(count(minutes)?.map(|minutes| (minutes + 59) / 60)),
+        None => Err("the only budget is gres/gpu=MINUTES".into()),
+    }
+}

@@ -1,4 +1,4 @@
-//! The fields of `sacctmgr`, which are also the keys of its changes, and the table that shows them.
+//! The fields of `sacctmgr`, `sshare` and `sreport`, and the table that shows them. The first are also the keys of changes.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -13,7 +13,7 @@ use crate::slurm::listing::table::{Cell, width};
 pub(super) type Row = BTreeMap<&'static str, String>;
 
 #[derive(Clone, Copy)]
-struct Field {
+pub(super) struct Field {
     title: &'static str,
     width: usize,
     /// Its other names, between blanks.
@@ -25,14 +25,13 @@ const fn field(title: &'static str, width: usize, aliases: &'static str) -> Fiel
 }
 
 /// An abbreviation means the first field that it fits.
-const FIELDS: &[Field] = &[
+pub(super) const OF_SACCTMGR: &[Field] = &[
     field("Cluster", 10, "Clusters"),
     field("Account", 10, "Accounts Acct"),
     field("User", 10, "Users"),
     field("Partition", 10, ""),
     field("QOS", 20, "QOSLevel"),
     field("Share", 9, "Shares Fairshare"),
-    field("RawShares", 10, ""),
     field("Name", 10, ""),
     field("Admin", 9, "AdminLevel"),
     field("Def Acct", 10, "DefaultAccount DefAcct"),
@@ -81,31 +80,59 @@ const FIELDS: &[Field] = &[
     field("MinTRES", 13, "MinTRESPerJob"),
 ];
 
-fn find(name: &str) -> Option<&'static Field> {
-    FIELDS.iter().find(|field| abbreviates(name, field.title) || abbreviates(name, field.aliases))
+pub(super) const OF_SSHARE: &[Field] = &[
+    field("Cluster", 10, ""),
+    field("Account", 20, ""),
+    field("User", 10, ""),
+    field("Partition", 12, ""),
+    field("RawShares", 10, "Shares"),
+    field("NormShares", 11, ""),
+    field("RawUsage", 11, ""),
+    field("EffectvUsage", 13, ""),
+    field("FairShare", 10, ""),
+    field("LevelFS", 10, ""),
+    field("GrpTRESMins", 30, ""),
+    field("GrpTRESRaw", 20, ""),
+];
+
+pub(super) const OF_SREPORT: &[Field] = &[
+    field("Cluster", 9, ""),
+    field("Account", 15, "Accounts"),
+    field("Login", 9, ""),
+    field("Proper Name", 15, "Proper"),
+    field("TRES Name", 14, "TRESName"),
+    field("Used", 10, ""),
+    field("Allocated", 12, ""),
+    field("Idle", 12, ""),
+    field("Reported", 12, ""),
+];
+
+fn find(fields: &'static [Field], name: &str) -> Option<&'static Field> {
+    fields.iter().find(|field| abbreviates(name, field.title) || abbreviates(name, field.aliases))
 }
 
 /// The title of the field that a name or its beginning means. Empty if there is none.
 pub(crate) fn title(name: &str) -> &'static str {
-    find(name).map_or("", |field| field.title)
+    find(OF_SACCTMGR, name).map_or("", |field| field.title)
 }
 
 /// Reads `NAME[%[-]WIDTH]`.
-fn column(entry: &str) -> Result<Column, Failure> {
+fn column(fields: &'static [Field], entry: &str) -> Result<Column, Failure> {
     let (name, size) = entry.split_once('%').unwrap_or((entry, ""));
     let Field { title, width: default, .. } =
-        *find(name).ok_or_else(|| Failure::new(format!("Unknown field '{name}'")))?;
+        *find(fields, name).ok_or_else(|| Failure::new(format!("Unknown field '{name}'")))?;
     let given = width(size.strip_prefix('-').unwrap_or(size))?;
     Ok(Column { title, width: if given == 0 { default } else { given }, is_right: !size.starts_with('-') })
 }
 
 pub(super) fn print(
+    fields: &'static [Field],
     asked: &Arguments,
     format: &[&str],
     rows: &[Row],
     out: &mut dyn Write,
 ) -> Result<(), Failure> {
-    let columns = format.iter().copied().map(column).collect::<Result<Vec<_>, _>>()?;
+    let columns = format.iter().map(|entry| column(fields, entry)).collect::<Result<Vec<_>, _>>()?;
     let titles: Vec<&str> = columns.iter().map(|column| column.title).collect();
     let printer = Printer::new(asked, columns);
     if !asked.has("noheader") {

@@ -1,4 +1,4 @@
-//! `sacctmgr` and `sshare`: QOS, users, and projects as Slurm's accounts.
+//! `sacctmgr`, `sshare` and `sreport`: QOS, users, and projects as Slurm's accounts.
 //!
 //! A change edits `users.toml` as `qconf` does. Snakemake fails without both commands if a workflow names an account. The
 //! rows `accounts-*` of the comparison with Slurm test the listings.
@@ -7,10 +7,12 @@ mod associations;
 pub(super) mod entries;
 pub(super) mod fields;
 pub(super) mod qos;
+mod shares;
 mod show;
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests;
+mod usage;
 mod words;
 
 use std::ffi::OsString;
@@ -41,7 +43,7 @@ Shows and changes QOS, users and accounts. An account is a project. Changing tak
   Keys of a QOS:      Priority, Preempt, GraceTime, MaxWall, MaxTRES, MaxTRESPerUser, MaxTRESPerAccount, GrpTRES,
                       MaxJobsPerUser, MaxJobsPerAccount, GrpJobs, MaxSubmitJobsPerUser, Flags=DenyOnLimit, Description
   Keys of a user:     QOS, DefaultQOS, Fairshare, DefaultAccount, MaxJobs, MaxSubmitJobs, AdminLevel
-  Keys of an account: QOS, DefaultQOS, Fairshare
+  Keys of an account: QOS, DefaultQOS, Fairshare, Parent, GrpTRESMins=gres/gpu=MINUTES
   Key of the cluster: DefaultQOS
   TRES are cpu, mem, node and gres/gpu. The value -1 removes a limit. QOS and Preempt take += and -= too.
 
@@ -54,14 +56,35 @@ Shows and changes QOS, users and accounts. An account is a project. Changing tak
 const SSHARE_HELP: &str = "\
 usage: sshare [options]
 
-Shows the accounts that some users may name, by default yours. qstat -ext shows the effect of shares on jobs.
+Shows the accounts with their shares and their usage, and your own in each. FairShare is 0.5 for one who has used just what
+is due, and higher for less. sprio shows the effect on jobs.
 
+  -a, --all                  all users
   -u, --users=USER,...       these users
   -A, --accounts=NAME,...    only these accounts
-  -o, --format=FIELD,...     Cluster, Account, User, Partition or RawShares; FIELD%WIDTH sets a width
+  -U, --Users                only the rows of users in accounts
+  -l, --long                 also LevelFS, and the budget and the use of GPUs in minutes
+  -o, --format=FIELD,...     the columns by their titles; FIELD%WIDTH sets a width
   -n, --noheader             no header
   -P, --parsable2            separate the columns by |; -p, --parsable adds one at the end
-  --help                     this text
+      --help                 this text
+";
+
+const SREPORT_HELP: &str = "\
+usage: sreport [options] REPORT [start=TIME] [end=TIME] [users=USER,...] [accounts=NAME,...] [format=FIELD,...]
+
+Shows what jobs have held in a period, by default yesterday. TIME is as for sacct, such as 2027-01-31 or now.
+
+  cluster Utilization                 all jobs, beside what the present nodes have
+  cluster AccountUtilizationByUser    each account with those below it, and its users
+  cluster UserUtilizationByAccount    each user in each account, the largest first
+  user TopUsage [TopCount=N]          the first ten of those
+
+  -T, --tres=NAME,...        cpu (the default), mem, billing, gres/gpu or all
+  -t, --time=UNIT            seconds, minutes (the default), hours or percent
+  -n, --noheader             no header
+  -P, --parsable2            separate the columns by |; -p, --parsable adds one at the end
+      --help                 this text
 ";
 
 const SACCTMGR_OPTIONS: [Known; 6] = [
@@ -72,7 +95,18 @@ const SACCTMGR_OPTIONS: [Known; 6] = [
     ("parsable2", Some('P'), Takes::Nothing),
     ("quiet", Some('Q'), Takes::Nothing),
 ];
-const SSHARE_OPTIONS: [Known; 8] = [
+const SREPORT_OPTIONS: [Known; 6] = [
+    ("clusters", Some('M'), Takes::Value),
+    ("noheader", Some('n'), Takes::Nothing),
+    ("parsable", Some('p'), Takes::Nothing),
+    ("parsable2", Some('P'), Takes::Nothing),
+    ("time", Some('t'), Takes::Value),
+    ("tres", Some('T'), Takes::Value),
+];
+
+const SSHARE_OPTIONS: [Known; 10] = [
+    ("all", Some('a'), Takes::Nothing),
+    ("long", Some('l'), Takes::Nothing),
     ("accounts", Some('A'), Takes::Value),
     ("clusters", Some('M'), Takes::Value),
     ("format", Some('o'), Takes::Value),
@@ -115,8 +149,15 @@ pub(super) fn sshare(args: Vec<OsString>) -> ExitCode {
         if !asked.words.is_empty() {
             return Err(Failure::new(format!("Unknown arguments: {}", asked.words.join(" "))));
         }
-        asked.check_clusters()?;
-        show::shares(&view::settings(&find::layout()?)?, &asked, out)
+        shares::show(&asked.view()?, &asked, out)
+    })
+}
+
+/// Runs `sreport` with the arguments behind its name.
+pub(super) fn sreport(args: Vec<OsString>) -> ExitCode {
+    super::run("sreport", args, SREPORT_HELP, |args, out| {
+        let asked = Arguments::parse(&SREPORT_OPTIONS, &[], args)?;
+        usage::show(asked.view()?, &asked, out)
     })
 }
 

@@ -1,4 +1,4 @@
-//! The listings of `sacctmgr show` and `sshare`.
+//! The listings of `sacctmgr show`.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -129,8 +129,9 @@ fn cluster_row(settings: &Settings) -> Row {
 fn account_row(settings: &Settings, project: &Project) -> Row {
     let mut row = cluster_row(settings);
     row.extend(["Account", "Descr", "Org"].map(|title| (title, project.name.clone())));
-    row.extend(["Share", "RawShares"].map(|title| (title, project.shares.to_string())));
-    row.insert("ParentName", "root".to_owned());
+    row.insert("Share", project.shares.to_string());
+    row.extend(project.gpu_hours.map(|hours| ("GrpTRESMins", format!("gres/gpu={}", u64::from(hours) * 60))));
+    row.insert("ParentName", project.parent.as_deref().unwrap_or("root").to_owned());
     row.extend((!project.qos.is_empty()).then(|| ("QOS", project.qos.join(","))));
     row.extend(project.default_qos.clone().map(|name| ("Def QOS", name)));
     row
@@ -151,6 +152,7 @@ fn user_row(settings: &Settings, user: &User<'_>, project: Option<&Project>) -> 
         ("User", user.name.to_owned()),
         ("Name", user.name.to_owned()),
         ("ParentName", String::new()),
+        ("GrpTRESMins", String::new()),
         ("Admin", level.to_owned()),
         ("Def Acct", text(own.and_then(|own| own.default_project.as_ref()))),
         ("QOS", usable.map(|qos| qos.name.as_str()).collect::<Vec<_>>().join(",")),
@@ -164,13 +166,13 @@ fn user_row(settings: &Settings, user: &User<'_>, project: Option<&Project>) -> 
         row.insert("Def QOS", default.to_owned());
     }
     if let Some(shares) = own.and_then(|own| own.shares) {
-        row.extend(["Share", "RawShares"].map(|title| (title, shares.to_string())));
+        row.insert("Share", shares.to_string());
     }
     row
 }
 
 /// Whether a filter lets a name pass, in any case. An empty one lets all pass.
-fn passes(filter: &[String], name: &str) -> bool {
+pub(super) fn passes(filter: &[String], name: &str) -> bool {
     filter.is_empty() || filter.iter().any(|entry| entry.eq_ignore_ascii_case(name))
 }
 
@@ -264,22 +266,5 @@ pub(super) fn show(
     } else {
         request.format.iter().map(String::as_str).collect()
     };
-    fields::print(asked, &format, &rows, out)
-}
-
-/// `sshare`.
-pub(super) fn shares(settings: &Settings, asked: &Arguments, out: &mut dyn Write) -> Result<(), Failure> {
-    let owned = |option: &str| asked.list(&[option]).into_iter().map(str::to_owned).collect::<Vec<_>>();
-    let mut names = owned("users");
-    if names.is_empty() {
-        names.push(users::me()?.name);
-    }
-    let rows = association_rows(settings, &User::all(settings, &names)?, &owned("accounts"), false);
-    let format = asked.list(&["format"]);
-    fields::print(
-        asked,
-        if format.is_empty() { &["Account", "User", "RawShares"] } else { &format },
-        &rows,
-        out,
-    )
+    fields::print(fields::OF_SACCTMGR, asked, &format, &rows, out)
 }

@@ -113,7 +113,7 @@ impl Request {
                 "where" => is_setting = false,
                 "set" if verb != Verb::Show => is_setting = true,
                 "withassoc" | "withassocs" => request.with_associations = true,
-                // The accounts have no hierarchy.
+                // The column ParentName shows the hierarchy.
                 "tree" if verb == Verb::Show => {}
                 _ => request.take(word, is_setting)?,
             }

@@ -6,20 +6,24 @@ use files::clock::now_ms;
 use files::users;
 use plan::config::resources::{QOS, RESERVATION, RESERVE_MEMORY, Value};
 use plan::config::settings::Settings;
-use plan::slurm::{NO_ACCOUNT, clean_name};
+use plan::slurm::{NO_ACCOUNT, SlurmJob, clean_name};
 use plan::{Command, NewJob, Ranges, Refusal, Request, RunKey};
 use queue::lists::list;
 use queue::view::View;
 
 use super::each;
 use crate::job::options::dependency;
-use crate::job::options::slurm::{begin, bytes, mail_occasions, mails_each_task, priority, time_limit};
+use crate::job::options::getopt::Given;
+use crate::job::options::slurm::{
+    begin, bytes, for_job, mail_occasions, mails_each_task, priority, shape_of, time_limit,
+};
+use crate::job::request::{apply_request, for_previous_version};
 use crate::job::{outcomes, view};
 use crate::slurm::submit::{known_as, project_of};
 use crate::{Failure, warn};
 
 /// The keys. Of several that begin alike, an abbreviation means the first.
-const KEYS: [&str; 24] = [
+const KEYS: [&str; 30] = [
     "JobId",
     "JobName",
     "Name",
@@ -44,6 +48,21 @@ const KEYS: [&str; 24] = [
     "TimeLimit",
     "WCKey",
     "WorkDir",
+    "ExcNodeList",
+    "Features",
+    "Gres",
+    "NumNodes",
+    "ReqNodeList",
+    "TresPerNode",
+];
+/// The keys that change where a job runs, and the options of `sbatch` that they replace.
+const OF_SHAPE: [(&str, &str); 6] = [
+    ("ExcNodeList", "exclude"),
+    ("Features", "constraint"),
+    ("Gres", "gres"),
+    ("NumNodes", "nodes"),
+    ("ReqNodeList", "nodelist"),
+    ("TresPerNode", "gres"),
 ];
 /// The keys that also matter to a job which has no waiting task.
 const OF_RUNNING_JOBS: [&str; 7] =
@@ -85,8 +104,68 @@ fn without_name<'a>(new: &'a mut NewJob, name: &str, settings: &Settings) -> &'a
     request
 }
 
+/// Gives a job the request that it would have got with another option.
+fn reshape(new: &mut NewJob, option: Given, settings: &Settings) -> Result<(), String> {
+    let job = new.slurm.as_mut().ok_or("qalter changes the hosts and resources of a job of qsub")?;
+    if !job.components.is_empty() {
+        return Err("the resources of a heterogeneous job cannot be changed".into());
+    }
+    let request_for = |given: &[Given]| {
+        let mut options = for_job(given, "").map_err(|refused| refused.text)?;
+        options.conflicts.pop().map_or(Ok(()), Err)?;
+        let mut request = Request { queues: new.request.queues.clone(), ..Request::default() };
+        apply_request(&options, &mut request, settings).map_err(|rejection| rejection.text)?;
+        Ok::<_, String>((request, options.slurm.unwrap_or_default()))
+    };
+    let mut given = shape_of(job);
+    let (before, _) = request_for(&given)?;
+    given.retain(|(name, _)| option.0 != "gres" || *name != "gpus-per-node");
+    given.push(option);
+    let (after, shown) = request_for(&given)?;
+    let SlurmJob {
+        features,
+        gres,
+        nodelist,
+        exclude,
+        nodes,
+        tasks,
+        tasks_per_node,
+        cpus_per_task,
+        options,
+        ..
+    } = *shown;
+    **job = SlurmJob {
+        features,
+        gres,
+        nodelist,
+        exclude,
+        nodes,
+        tasks,
+        tasks_per_node,
+        cpus_per_task,
+        options,
+        ..SlurmJob::clone(job)
+    };
+    let request = Arc::make_mut(&mut new.request);
+    request.hard.retain(|name, _| !before.hard.contains_key(name));
+    request.per_host.retain(|name| !before.per_host.contains(name));
+    let Request { hard, per_host, parallel, hosts, gpus, any_of, required_hosts, .. } = after;
+    request.hard.extend(hard);
+    request.per_host.extend(per_host);
+    *request = Request { parallel, hosts, gpus, any_of, required_hosts, ..std::mem::take(request) };
+    Ok(())
+}
+
 fn set(new: &mut NewJob, key: &str, value: &str, settings: &Settings) -> Result<(), String> {
     let (wrong, text) = (|| format!("Invalid {key} value: {value}"), value.to_owned());
+    if let Some((_, option)) = OF_SHAPE.into_iter().find(|(known, _)| *known == key) {
+        // Slurm 23.02 and later write `gres/gpu=2`.
+        return reshape(
+            new,
+            (option, if option == "gres" { text.replace('=', ":") } else { text }),
+            settings,
+        );
+    }
     match (key, &mut new.slurm) {
         ("JobName" | "Name", Some(slurm)) => (new.name, slurm.name) = (clean_name(value), text),
         ("JobName" | "Name", None) => new.name = text,
@@ -163,11 +242,12 @@ fn set(new: &mut NewJob, key: &str, value: &str, settings: &Settings) -> Result<
 /// The checks of a submission, for what has changed. A job whose queue has been removed can still be renamed.
 fn check(view: &View, old: &NewJob, new: &mut NewJob) -> Result<(), Failure> {
     if new.waits.conditions != old.waits.conditions && !new.waits.conditions.is_empty() {
-        outcomes::note(view, new)?.map_err(|rejection| Failure::new(rejection.text))?;
+        outcomes::note(view, new.editable())?.map_err(|rejection| Failure::new(rejection.text))?;
     }
     if new.notes.mail_at != old.notes.mail_at || new.notes.mail_to != old.notes.mail_to {
         view::warn_of_missing_mailer(&view.layout, &view.settings, &new.notes);
     }
+    for_previous_version(Arc::make_mut(&mut new.request), view.layout.root())?;
     if let Some(owner) = users::by_uid(new.uid)?.filter(|_| new.request != old.request) {
         view::admit(&view.layout, &view.settings, new, &owner)?
             .map_err(|rejection| Failure::new(rejection.text))?;
@@ -230,6 +310,35 @@ mod tests {
     use plan::planner::testing::Bench;
 
     use super::*;
+    use crate::job::options::slurm::OPTIONS;
+    use crate::job::options::{getopt, text};
+
+    #[test]
+    fn a_changed_job_has_the_request_of_one_that_was_submitted_so() {
+        let hosts = "[[resource]]\nname = 'ib'\ntype = 'bool'\n[[host]]\nname = 'a'\nresources = { gpu = 4 }";
+        let bench = Bench::with_hosts(&[("hosts.toml", hosts)], &[]);
+        let submitted = |line: &str| {
+            let given = getopt::parse(&[OPTIONS], text::split(line).unwrap(), true).unwrap().0;
+            let options = for_job(&given, "job").unwrap();
+            let mut new = NewJob { slurm: options.slurm.clone(), ..bench.job(0, "") };
+            apply_request(&options, new.editable().request, &bench.settings).unwrap();
+            new
+        };
+        for (before, key, value, after) in [
+            ("-t5 --mem=1G", "ExcNodeList", "a", "-t5 --mem=1G -x a"),
+            ("-x a -C ib", "ExcNodeList", "", "-C ib"),
+            ("-N2 -x b", "ReqNodeList", "a", "-N2 -x b -w a"),
+            ("-c2 --exclusive", "Features", "ib", "-c2 --exclusive -C ib"),
+            ("-C ib", "Features", "", ""),
+            ("-N1 --ntasks-per-node=2", "NumNodes", "2-3", "-N2-3 --ntasks-per-node=2"),
+            ("--gres=gpu:1 --cpus-per-gpu=2", "Gres", "gpu:3", "--gres=gpu:3 --cpus-per-gpu=2"),
+            ("--gpus-per-node=1", "TresPerNode", "gres/gpu=2", "--gres=gpu:2"),
+        ] {
+            let mut new = submitted(before);
+            set(&mut new, key, value, &bench.settings).unwrap();
+            assert_eq!(new.request, submitted(after).request, "{before}");
+        }
+    }
 
     #[test]
     fn a_key_changes_only_its_own_part_of_the_job() {

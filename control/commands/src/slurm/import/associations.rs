@@ -1,17 +1,17 @@
 //! The accounts and users of `sacctmgr dump` as projects, access lists, users and quota sets.
 //!
-//! Accounts have no hierarchy here, so each one gets what it inherits in Slurm.
+//! An account takes no QOS and no limits of jobs from its parent here, so each one gets what it inherits in Slurm.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use plan::config::qos::NORMAL;
 use queue::editor::kinds::ACCESS_LIST;
-use toml_edit::{Table, value};
+use toml_edit::{Item, Table, value};
 
 use super::qos;
 use super::source::{Record, Setting};
 use super::wanted::{Wanted, is_name, names};
-use crate::slurm::accounts::entries::{PROJECT, USER, changed, is_user_name, members_of};
+use crate::slurm::accounts::entries::{PROJECT, USER, changed, gpu_hours, is_user_name, members_of};
 use crate::slurm::accounts::qos::put_tres;
 
 const ROOT: &str = "root";
@@ -78,11 +78,27 @@ impl<'a> Inherited<'a> {
 
 fn shares(line: &Record) -> u32 {
     match line.take("Fairshare Share") {
+        Some(shares) if shares.is(PARENT_SHARES) && line.head("Account").is_some() => 0,
         Some(shares) if shares.is(PARENT_SHARES) => {
-            shares.refuse("shares have no hierarchy, so it gets 1 share");
+            shares.refuse("each user has shares of their own, so this one gets 1");
             1
         }
         shares => shares.and_then(Setting::number).unwrap_or(1),
+    }
+}
+
+fn set_budget(project: &mut Item, budget: &Setting) {
+    for entry in budget.list() {
+        match gpu_hours(entry) {
+            Ok(Some(hours)) => {
+                project["gpu_hours"] = value(hours);
+                budget.differs(
+                    "used hours do not decay; the budget begins again with `budget_period` in scheduler.toml",
+                );
+            }
+            Ok(None) => {}
+            Err(reason) => budget.refuse(format!("{entry} is left out: {reason}")),
+        }
     }
 }
 
@@ -220,9 +236,6 @@ impl<'a> Tree<'a> {
         if self.accounts.contains_key(&name) {
             return head.mistake("the account is defined twice");
         }
-        if parent != ROOT && wanted.policy.contains_key("fair_share_tickets") {
-            head.differs(format!("its shares count among all accounts, and not within {parent}"));
-        }
         if is_name(head, &name) && is_name(head, &members_of(&name)) {
             let inherited = above.inherited.with(wanted, line);
             let above = [above.above.as_slice(), std::slice::from_ref(&name)].concat();
@@ -278,7 +291,15 @@ pub(super) fn import(wanted: &mut Wanted<'_>, general: &Record, dump: &[Record])
         wanted.entry(&ACCESS_LIST, &members_of(name))["entries"] = names(&account.users);
         let project = wanted.entry(&PROJECT, name);
         project["user_lists"] = names([members_of(name)]);
-        project["shares"] = value(i64::from(shares(line)));
+        let own_shares = shares(line);
+        // The users of the root compete with the accounts below it.
+        project["shares"] = value(if name == ROOT { 0 } else { i64::from(own_shares) });
+        if let [.., parent, _] = &account.above[..] {
+            project["parent"] = value(parent);
+        }
+        if let Some(budget) = line.take("GrpTRESMins") {
+            set_budget(project, budget);
+        }
         project["qos"] = names(&account.inherited.qos);
         if let Some(default) = account.inherited.usable_default() {
             project["default_qos"] = value(default);

@@ -1,7 +1,5 @@
 //! The general settings of `slurm.conf` and `cgroup.conf`.
 
-use std::time::Duration;
-
 use plan::config::resources::whole;
 use queue::editor::kinds::RESOURCE;
 use toml_edit::value;
@@ -9,11 +7,6 @@ use toml_edit::value;
 use super::conf::Conf;
 use super::source::{Record, Setting, is_among};
 use super::wanted::{Role, Wanted, is_name};
-use crate::job::options::slurm::time_limit;
-
-/// Any number turns fair share on. Only the weight of the tickets counts.
-const FAIR_SHARE_TICKETS: i64 = 10_000;
-const HALF_LIFE_MAX_S: u64 = 365 * 86_400;
 
 fn add_licences(wanted: &mut Wanted<'_>, licences: &Setting) {
     for entry in licences.value.split([',', ';']).filter(|entry| !entry.is_empty()) {
@@ -23,33 +16,6 @@ fn add_licences(wanted: &mut Wanted<'_>, licences: &Setting) {
             Ok(name) => wanted.entry(&RESOURCE, &name)["total"] = value(count.unwrap_or(0)),
             Err(reason) => licences.refuse(format!("this one licence is left out: {reason}")),
         }
-    }
-}
-
-/// The larger of the weights of QOS and fair share becomes 1.
-fn set_order(wanted: &mut Wanted<'_>, general: &Record) {
-    let is_weighted = general.take("PriorityType").is_some_and(|kind| kind.is("priority/multifactor"));
-    let weight = |key: &str| {
-        let weight = general.take(key).and_then(Setting::number);
-        f64::from(weight.filter(|_| is_weighted).unwrap_or(0))
-    };
-    let fair_share = weight("PriorityWeightFairshare");
-    let qos = weight("PriorityWeightQOS");
-    let scaled = |weight: f64| value((weight / fair_share.max(qos).max(1.0) * 1e6).ceil() / 1e6);
-    // Without a weight, Slurm ignores the priority of a QOS.
-    wanted.policy["weight_qos"] = scaled(qos);
-    if fair_share > 0.0 {
-        wanted.policy["fair_share_tickets"] = value(FAIR_SHARE_TICKETS);
-        wanted.policy["weight_ticket"] = scaled(fair_share);
-    }
-    let Some(half_life) = general.take("PriorityDecayHalfLife") else { return };
-    match half_life.read("a time such as 7-0", time_limit) {
-        Some(seconds @ 1..=HALF_LIFE_MAX_S) => {
-            wanted.policy["half_life"] =
-                value(humantime::format_duration(Duration::from_secs(seconds)).to_string());
-        }
-        Some(_) => half_life.refuse("past usage halves within a year at most"),
-        None => {}
     }
 }
 
@@ -90,7 +56,7 @@ pub(super) fn import(wanted: &mut Wanted<'_>, general: &Record, cgroup: Option<&
     if let Some(licences) = general.take("Licenses") {
         add_licences(wanted, licences);
     }
-    set_order(wanted, general);
+    super::priority::import(wanted, general);
     set_confinement(wanted, general, cgroup);
     if let Some(domain) = general.take("MailDomain") {
         wanted.policy["mail"]["domain"] = value(&domain.value);

@@ -71,12 +71,11 @@ const RULES: &[Rule] = &[
         "a partition does not change the order of jobs; use the Priority of a QOS",
     ),
     rule(
-        "PriorityWeightAge PriorityWeightAssoc PriorityWeightJobSize PriorityWeightPartition PriorityWeightTRES \
-         PriorityMaxAge PriorityFavorSmall PriorityFlags PriorityUsageResetPeriod FairShareDampeningFactor",
+        "PriorityWeightAssoc PriorityWeightJobSize PriorityWeightPartition PriorityWeightTRES PriorityFavorSmall \
+         FairShareDampeningFactor",
         "0 NO NONE",
-        "jobs go by QOS, priority and fair share, and then in the order of submission",
+        "jobs go by QOS, priority, fair share and age",
     ),
-    rule("TRESBillingWeights TRESWeights", "", "usage is CPUs times wall-clock time"),
     rule("TaskProlog TaskEpilog SrunProlog SrunEpilog", "", "no command runs around a step or a task"),
     rule("PrologSlurmctld EpilogSlurmctld ResvProlog ResvEpilog", "", "the master runs no commands"),
     rule("PrologEpilogTimeout", "600", "a prolog or epilog may take 10 minutes"),
@@ -137,7 +136,7 @@ const RULES: &[Rule] = &[
     rule(
         "GrpTRESMins GrpTRESRunMins GrpWall MaxTRESMinsPerJob MaxTRESRunMins",
         "",
-        "there are no budgets of time",
+        "the only budget is that of an account for gres/gpu",
     ),
     rule(
         "MaxWallDurationPerJob MaxWall MaxTRESPerJob MaxTRES GrpJobs Priority",

@@ -15,6 +15,7 @@ mod keys;
 mod merge;
 mod nodes;
 mod partitions;
+mod priority;
 mod qos;
 mod source;
 #[cfg(test)]

@@ -274,6 +274,7 @@ pub(super) fn import(wanted: &mut Wanted<'_>, conf: &Conf, nodes: &Nodes, needs_
         apply_qos(wanted, &mut partition);
         set_keys(wanted.entry(&QUEUE, name), &partition, &conf.general);
         set_access(wanted, &partition, needs_account);
+        super::priority::set_billing(wanted, &conf.general, name, line);
         if let Some(own) = line.take("Default").filter(|own| own.is_yes()) {
             if let Some(earlier) = default.replace(own) {
                 earlier.refuse("the last partition with Default=YES is the default");

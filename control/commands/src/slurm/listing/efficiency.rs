@@ -20,6 +20,8 @@ pub struct Efficiency {
     pub is_memory_estimated: bool,
     /// The memory that it has asked for, or 0.
     pub requested_bytes: u64,
+    /// The mean utilization of its GPUs in percent, as far as its hosts have measured it.
+    pub gpu_busy: Option<u8>,
     /// What the mounts have counted. It is known after the task's end.
     pub fs: Option<FsUsage>,
     /// The habits of I/O that have slowed it.
@@ -40,6 +42,7 @@ impl Efficiency {
             memory_bytes: usage.total_rss_bytes.max(largest.map_or(0, |step| step.usage.max_rss_bytes)),
             is_memory_estimated: largest.is_none_or(|step| step.tasks != 1),
             requested_bytes: row.total_memory_bytes().unwrap_or(0),
+            gpu_busy: row.details().and_then(|details| details.gpu_busy),
             fs: row.entry.and_then(|entry| entry.fs),
             findings: row.entry.map(Entry::findings).unwrap_or_default(),
         })

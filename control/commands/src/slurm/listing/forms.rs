@@ -1,5 +1,8 @@
 //! Durations, sizes and lists of tasks as Slurm prints them.
 
+use std::sync::LazyLock;
+
+use files::clock::now_ms;
 use plan::Ranges;
 use queue::local_time;
 use queue::rows::number_list;
@@ -36,9 +39,16 @@ pub(crate) fn cpu_time(ms: u64) -> String {
     }
 }
 
-/// A moment in the local time zone, or else `missing`.
+/// A moment in the local time zone and in the form that `SLURM_TIME_FORMAT` asks for, or else `missing`.
 pub(crate) fn moment(seconds: Option<i64>, missing: &str) -> String {
-    seconds.map_or_else(|| missing.to_owned(), |seconds| local_time::iso(seconds.saturating_mul(1000)))
+    static FORMAT: LazyLock<String> =
+        LazyLock::new(|| std::env::var("SLURM_TIME_FORMAT").unwrap_or_default());
+    match (seconds, FORMAT.as_str()) {
+        (None, _) => missing.to_owned(),
+        (Some(seconds), "relative") => local_time::relative(seconds, now_ms() / 1000),
+        (Some(seconds), format) if format.contains('%') => local_time::formatted(seconds, format),
+        (Some(seconds), _) => local_time::iso(seconds.saturating_mul(1000)),
+    }
 }
 
 /// The unit in which sizes are printed.

@@ -150,10 +150,11 @@ impl Arguments {
         let pause_s = self.value("iterate").map(seconds).transpose()?;
         loop {
             let view = self.view()?;
-            if !self.has("noheader") && (pause_s.is_some() || self.has("long")) {
+            let has_header = !self.has("noheader") && !self.has("json");
+            if has_header && (pause_s.is_some() || self.has("long")) {
                 writeln!(out, "{}", local_time::stamp(now_ms() / 1000))?;
             }
-            if !self.has("noheader") && self.has("clusters") {
+            if has_header && self.has("clusters") {
                 writeln!(out, "CLUSTER: {}", view.settings.cluster_name())?;
             }
             list(out, view, pause_s.is_none())?;

@@ -8,6 +8,7 @@ use files::clock::now_ms;
 use files::host_list;
 use plan::Ranges;
 use plan::allocation::{Drain, MEMORY};
+use plan::config::billing::Billing;
 use plan::config::queues::{InitialState, QueueConfig};
 use plan::config::reservations::Booking;
 use plan::config::resources::{Kind, Resource, Value};
@@ -18,6 +19,7 @@ use queue::message::HostStatus;
 use queue::rows::number_list;
 use queue::view::View;
 
+use super::forms::Units;
 use crate::Failure;
 
 /// Whether a queue is disabled as a whole.
@@ -177,12 +179,64 @@ impl Node {
         if product == self.cpus && product > 0 { (sockets, cores, threads) } else { (self.cpus, 1, 1) }
     }
 
+    pub fn address(&self) -> String {
+        self.status.address.map_or(self.name.clone(), |address| address.to_string())
+    }
+
+    /// As `uname -m` prints it.
+    pub fn architecture(&self) -> &str {
+        match self.status.arch.as_str() {
+            "lx-amd64" => "x86_64",
+            "lx-arm64" => "aarch64",
+            other => other,
+        }
+    }
+
     /// Such as `gpu:2`, with the used amounts or with all.
     pub fn gres_text(&self, is_used: bool) -> String {
         let text =
             |gres: &Gres| if is_used { gres.used_text() } else { format!("{}:{}", gres.name, gres.all) };
         self.gres.iter().map(text).collect::<Vec<_>>().join(",")
     }
+}
+
+/// The sums of some nodes' consumables. The GPUs of a type count under `gpu` too.
+fn gres_sums<'a>(nodes: &[&'a Node], count: fn(&Gres) -> u64) -> BTreeMap<&'a str, u64> {
+    let mut sums = BTreeMap::new();
+    for gres in nodes.iter().flat_map(|node| &node.gres).filter(|gres| count(gres) > 0) {
+        let untyped = gres.name.starts_with("gpu:").then_some(Resource::GPU);
+        for name in untyped.into_iter().chain([gres.name.as_str()]) {
+            *sums.entry(name).or_default() += count(gres);
+        }
+    }
+    sums
+}
+
+fn with_gres(plain: impl IntoIterator<Item = String>, sums: &BTreeMap<&str, u64>) -> String {
+    Vec::from_iter(plain.into_iter().chain(sums.iter().map(|(name, sum)| format!("gres/{name}={sum}"))))
+        .join(",")
+}
+
+/// What some nodes have together, such as `cpu=8,mem=4G,billing=8,gres/gpu=2`.
+pub(crate) fn offered_tres(nodes: &[&Node], weights: &Billing, has_count: bool) -> String {
+    let cpus = nodes.iter().map(|node| u64::from(node.cpus)).sum();
+    let bytes = nodes.iter().map(|node| node.memory_bytes >> 20 << 20).sum();
+    let sums = gres_sums(nodes, |gres| gres.all);
+    let kinds = sums
+        .iter()
+        .filter_map(|(name, count)| Some((name.strip_prefix("gpu:")?.to_owned(), *count)))
+        .collect();
+    let billing = weights.of(cpus, bytes, sums.get(Resource::GPU).copied().unwrap_or(0), &kinds);
+    let count = if has_count { format!(",node={}", nodes.len()) } else { String::new() };
+    with_gres([format!("cpu={cpus},mem={}{count},billing={billing:.0}", Units::Fitting.mib(bytes))], &sums)
+}
+
+/// What the jobs have of a node, in the same form.
+pub(crate) fn used_tres(node: &Node) -> String {
+    let bytes = node.used_memory_bytes >> 20 << 20;
+    let cpus = (node.used_cpus > 0).then(|| format!("cpu={}", node.used_cpus));
+    let memory = (bytes > 0).then(|| format!("mem={}", Units::Fitting.mib(bytes)));
+    with_gres(cpus.into_iter().chain(memory), &gres_sums(&[node], |gres| gres.used))
 }
 
 fn state_in(view: &View, queue: &QueueConfig, instance: &InstanceView, open: &NodeState) -> NodeState {

@@ -200,7 +200,10 @@ impl StepReader {
 
     /// The steps of a row's run, with `batch` first.
     pub fn of<'a>(&mut self, job: &'a JobRow<'a>) -> Result<Vec<StepRow<'a>>, Failure> {
-        let Some(started_s) = job.started_s else { return Ok(Vec::new()) };
+        // The first component of a heterogeneous job has all steps.
+        let Some(started_s) = job.started_s.filter(|_| job.component.unwrap_or(0) == 0) else {
+            return Ok(Vec::new());
+        };
         let mut steps = Vec::new();
         if let Some(uid) = job.is_slurm().then(|| job.uid()).flatten() {
             steps = self.steps.of(uid, job.id, job.task().unwrap_or(TaskId(1)))?;

@@ -5,7 +5,7 @@
 
 pub(super) mod columns;
 pub(super) mod fields;
-mod window;
+pub(super) mod window;
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -14,6 +14,7 @@ use std::process::ExitCode;
 use files::clock::now_ms;
 use queue::accounting::Wanted;
 
+use super::json;
 use super::listing::forms::Units;
 use super::listing::jobs::{JobRow, Listing, Selection};
 use super::listing::steps::StepReader;
@@ -52,10 +53,12 @@ Shows your jobs since midnight, with their states and what they have used. Root 
   --delimiter=TEXT           another separator
   -n, --noheader             no header
   --units=K|M|G|T|P          the unit of sizes; --noconvert leaves KiB and MiB
+      --json                 in the form of Slurm 24.05
   --help                     this text
 ";
 
-const OPTIONS: [Known; 33] = [
+const OPTIONS: [Known; 34] = [
+    json::OPTION,
     ("accounts", Some('A'), Takes::Value),
     ("allclusters", Some('L'), Takes::Nothing),
     ("allocations", Some('X'), Takes::Nothing),
@@ -165,7 +168,7 @@ fn sacct(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
     let owners = owners(&asked, !words.is_empty())?;
     let view = asked.view()?;
     let jobs = Selection::new(&words, &view, window.since_s)?;
-    let wanted = Wanted { since_s: window.since_s, jobs: jobs.ids().collect(), owners, lines_max: None };
+    let wanted = Wanted { since_s: window.since_s, jobs: jobs.ids().collect(), owners, ..Wanted::default() };
     let units = units(&asked)?;
     let passes_options = filter(&asked)?;
     let has_earlier_runs = asked.has("duplicates");
@@ -182,19 +185,30 @@ fn sacct(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
     if asked.has("array") {
         rows = rows.into_iter().flat_map(JobRow::each_task).collect();
     }
-    if printer.shows(&["Reason"]) {
+    let is_json = json::is_asked(&asked)?;
+    if is_json || printer.shows(&["Reason"]) {
         listing.forecast(&mut rows)?;
+    }
+    if rows.iter().any(|row| !row.options.components.is_empty()) {
+        rows = rows.into_iter().flat_map(JobRow::each_component).collect();
     }
     let truncates = asked.has("truncate");
     if truncates {
         rows.iter_mut().for_each(|row| window.truncate(row));
     }
-    if !asked.has("noheader") {
-        printer.header(out)?;
-    }
+
     let shows_steps = !asked.has("allocations");
     let needs_steps = shows_steps || printer.shows(&["DerivedExitCode"]);
     let mut reader = StepReader::new(&listing);
+    if is_json {
+        let jobs = rows.iter().map(|row| {
+            Ok(json::accounting::job(row, &if shows_steps { reader.of(row)? } else { Vec::new() }))
+        });
+        return json::write(out, &listing.view.settings, "jobs", jobs);
+    }
+    if !asked.has("noheader") {
+        printer.header(out)?;
+    }
     for row in &rows {
         let mut steps = if needs_steps { reader.of(row)? } else { Vec::new() };
         if truncates {

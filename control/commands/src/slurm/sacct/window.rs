@@ -50,10 +50,10 @@ fn date(text: &str, this_year: &str) -> Option<String> {
     }
 }
 
-/// Reads a time of `-S` or `-E`.
-fn parse(text: &str, now_s: i64) -> Option<i64> {
+/// Reads a time such as that of `-S` or `-E`.
+pub(crate) fn parse(text: &str, now_s: i64) -> Option<i64> {
     let (text, day_of) =
-        (text.to_ascii_lowercase(), |at_s| moment(Some(at_s), "").get(..10).map(str::to_owned));
+        (text.to_ascii_lowercase(), |at_s: i64| local_time::iso(at_s * 1000).get(..10).map(str::to_owned));
     let today = day_of(now_s)?;
     let iso = match text.as_str() {
         "now" => return Some(now_s),

@@ -12,6 +12,7 @@ use queue::view::Hosts;
 
 use super::show::{Record, Style, limit, typed};
 use crate::job::view;
+use crate::slurm::json;
 use crate::slurm::listing::forms::{Units, long_duration, moment, or_null};
 use crate::slurm::listing::jobs::{JobRow, Listing, Selection};
 use crate::slurm::listing::nodes::{Gres, gpus_by_kind};
@@ -46,7 +47,7 @@ fn share_lines(row: &JobRow<'_>, shares: &[Share], hosts: &Hosts) -> Vec<String>
         gpus.iter().for_each(|kind| *totals.entry(kind.name.clone()).or_default() += kind.used);
         // Programs count these numbers, so a job that is not bound has the first ones.
         let cpus: Ranges = match share.cpus.is_empty() {
-            true => (0..u64::from(share.slots)).collect(),
+            true => (0..u64::from(share.cpu_count())).collect(),
             false => share.cpus.iter().map(|cpu| u64::from(*cpu)).collect(),
         };
         let gres = gpus.iter().map(Gres::used_text).collect::<Vec<_>>().join(",");
@@ -71,6 +72,7 @@ fn job_record(row: &JobRow<'_>, details: Details) -> Record {
     let number = |number: Option<u32>| number.map_or_else(|| "N/A".into(), |number| number.to_string());
     let given = |key: &str, text: &str| (!text.is_empty()).then(|| format!("{key}={}", typed(text)));
     let mut first = format!("JobId={}", row.raw_id());
+    first.extend(row.component.map(|number| format!(" HetJobId={} HetJobOffset={number}", row.id)));
     first.extend(row.task_text().map(|tasks| format!(" ArrayJobId={} ArrayTaskId={tasks}", row.id)));
     first.extend(
         (row.tasks.is_some() && row.task_limit > 0).then(|| format!(" ArrayTaskThrottle={}", row.task_limit)),
@@ -192,10 +194,19 @@ pub(super) fn jobs(out: &mut Output, style: Style, list: Option<&str>) -> Result
     let wanted = Wanted { since_s, jobs: jobs.ids().collect(), ..Wanted::default() };
     let listing = Listing::new(view, Some(&wanted), Units::Fitting)?;
     let mut rows = listing.rows(&jobs, false);
-    if rows.is_empty() {
+    if rows.is_empty() && (jobs.count > 0 || !style.is_json) {
         return if jobs.count > 0 { Err(unknown_job()) } else { style.remark(out, "No jobs in the system") };
     }
     listing.forecast(&mut rows)?;
+    let rows = Vec::from_iter(rows.into_iter().flat_map(JobRow::each_component));
+    if style.is_json {
+        return json::write(
+            out,
+            &listing.view.settings,
+            "jobs",
+            rows.iter().map(|row| Ok(json::jobs::job(row))),
+        );
+    }
     let shows_gpus = style.has_details && rows.iter().any(|row| row.run.is_some() && row.gpus > 0);
     let hosts = if shows_gpus { listing.view.hosts()? } else { Hosts::new() };
     let mut reader = StepReader::new(&listing);
@@ -203,8 +214,7 @@ pub(super) fn jobs(out: &mut Output, style: Style, list: Option<&str>) -> Result
         let mut details = Details::default();
         if style.has_details {
             details.exit = Some(format!("DerivedExitCode={}", derived_exit(&reader.of(row)?)));
-            details.shares =
-                row.run.map(|run| share_lines(row, &run.allocation.shares, &hosts)).unwrap_or_default();
+            details.shares = row.run.map(|_| share_lines(row, row.shares, &hosts)).unwrap_or_default();
         }
         style.write(out, &job_record(row, details))?;
     }
@@ -249,6 +259,12 @@ pub(super) fn steps(out: &mut Output, style: Style, list: Option<&str>) -> Resul
     let mut steps = StepReader::new(&listing).running(&rows)?;
     steps.retain(|step| jobs.names_whole(step.job) || jobs.names_step(step.job, &step.suffix()));
     match list {
+        _ if style.is_json => json::write(
+            out,
+            &listing.view.settings,
+            "steps",
+            steps.iter().map(|step| Ok(json::jobs::step(step))),
+        ),
         Some(list) if steps.is_empty() => style.not_found(out, "Job step", list),
         None if steps.is_empty() => style.remark(out, "No job steps in the system"),
         _ => steps.iter().try_for_each(|step| style.write(out, &step_record(step))),

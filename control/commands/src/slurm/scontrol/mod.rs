@@ -11,7 +11,7 @@ use std::process::ExitCode;
 use files::host_list;
 
 use super::listing::Arguments;
-use super::{control, reservations};
+use super::{control, json, reservations};
 use crate::job::options::getopt::{Known, Takes};
 use crate::{Failure, Output};
 use show::Style;
@@ -29,7 +29,8 @@ usage: scontrol [options] COMMAND
   show hostlist NAME,...     the reverse; hostlistsorted sorts the names
   ping                       whether a master is active
   hold, release ID,...       keep jobs from starting, or let them; their owner can release those of uhold
-  requeue, requeuehold ID    end a job and queue it again
+  requeue, requeuehold ID    end a job and queue it again, or queue one that has ended within a day
+  write batch_script ID [FILE|-]   save its script
   suspend, resume ID         stop a job's processes, or let them go on
   update JobId=ID KEY=VALUE...                    change a job
   update NodeName=HOSTS State=DRAIN Reason=TEXT   start no more jobs on some nodes
@@ -41,10 +42,12 @@ usage: scontrol [options] COMMAND
   -d, --details              a job's CPUs, memory and GPUs on each node, and a node's GPUs in use
   -Q, --quiet                no message if there is no record
   -o, --oneliner             one line for each record
+      --json                 jobs, steps, nodes, partitions or reservations in the form of Slurm 24.05
   --help                     this text
 ";
 
-const OPTIONS: [Known; 8] = [
+const OPTIONS: [Known; 9] = [
+    json::OPTION,
     ("all", Some('a'), Takes::Nothing),
     ("clusters", Some('M'), Takes::Value),
     ("details", Some('d'), Takes::Nothing),
@@ -78,6 +81,7 @@ fn scontrol(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
         is_one_line: asked.has("oneliner"),
         has_details: asked.has("details"),
         is_quiet: asked.has("quiet"),
+        is_json: json::is_asked(&asked)?,
     };
     match words {
         [] if is("ping", 3) => {
@@ -90,6 +94,11 @@ fn scontrol(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
         [] if is("help", 2) => Ok(out.write_all(HELP.as_bytes())?),
         [] if is("version", 4) => Ok(writeln!(out, "{}", super::VERSION)?),
         [entity, rest @ ..] if is("show", 3) => show(out, style, entity, rest),
+        [what, job, file @ ..]
+            if is("write", 5) && abbreviates(what, "batch_script", 5) && file.len() < 2 =>
+        {
+            control::write_script(out, job, file.first())
+        }
         [_, ..] if is("create", 2) => reservations::create(out, words),
         [_, ..] if is("delete", 3) => reservations::delete(words),
         [_, ..] if is("update", 1) => update(out, words),
@@ -123,6 +132,8 @@ fn show(out: &mut Output, style: Style, entity: &str, rest: &[String]) -> Result
         () if is("steps", 1) => jobs::steps(out, style, name),
         () if is("nodes", 1) || is("nodename", 5) => show::nodes(out, style, name),
         () if is("partitions", 1) || is("partitionname", 10) => show::partitions(out, style, name),
+        () if style.is_json && is("reservations", 1) => show::reservations(out, name),
+        () if style.is_json => Err(Failure::new(format!("--json cannot be honoured for {entity}"))),
         () if is("config", 1) => show::config(out, style, name),
         () if is("hostnames", 5) => Ok(writeln!(out, "{}", names()?.join("\n"))?),
         () if is("hostlist", 5) => Ok(writeln!(out, "{}", host_list::compress(names()?))?),

@@ -2,7 +2,6 @@
 //!
 //! 1. No text of a user adds a line or a key (`a_users_text_adds_no_key`).
 
-use std::collections::BTreeMap;
 use std::io::Write;
 
 use files::clock::now_ms;
@@ -13,11 +12,11 @@ use queue::masters;
 use queue::view::View;
 
 use crate::job::view;
-use crate::slurm::VERSION;
-use crate::slurm::listing::forms::{Units, long_duration, moment, or_null};
-use crate::slurm::listing::nodes::{self, Gres, Node};
+use crate::slurm::listing::forms::{long_duration, moment, or_null};
+use crate::slurm::listing::nodes::{self, Node, offered_tres, used_tres};
 use crate::slurm::listing::table::Cell;
 use crate::slurm::submit::default_partition;
+use crate::slurm::{VERSION, json};
 use crate::{Failure, Output, find};
 
 /// The lines of one record.
@@ -41,6 +40,7 @@ pub(super) struct Style {
     pub is_one_line: bool,
     pub has_details: bool,
     pub is_quiet: bool,
+    pub is_json: bool,
 }
 
 impl Style {
@@ -54,7 +54,11 @@ impl Style {
 
     /// Says that there is no record. Slurm prints this on standard output.
     pub fn remark(self, out: &mut Output, text: &str) -> Result<(), Failure> {
-        if self.is_quiet { Ok(()) } else { Ok(writeln!(out, "{text}")?) }
+        match self {
+            Style { is_quiet: true, .. } => Ok(()),
+            Style { is_json: true, .. } => Err(Failure::new(text)),
+            _ => Ok(writeln!(out, "{text}")?),
+        }
     }
 
     pub fn not_found(self, out: &mut Output, kind: &str, name: &str) -> Result<(), Failure> {
@@ -67,36 +71,15 @@ pub(super) fn limit(seconds: Option<u64>) -> String {
     seconds.map_or_else(|| "UNLIMITED".into(), long_duration)
 }
 
-/// Such as `gres/gpu=2` and `gres/gpu:a100=2`.
-fn counts_of(node: &Node, count: fn(&Gres) -> u64) -> Vec<String> {
-    let mut sums: BTreeMap<&str, u64> = BTreeMap::new();
-    for gres in node.gres.iter().filter(|gres| count(gres) > 0) {
-        let untyped = gres.name.starts_with("gpu:").then_some("gpu");
-        for name in untyped.into_iter().chain([gres.name.as_str()]) {
-            *sums.entry(name).or_default() += count(gres);
-        }
-    }
-    sums.iter().map(|(name, sum)| format!("gres/{name}={sum}")).collect()
-}
-
 fn node_record(view: &View, node: &Node, style: Style) -> Record {
     let Node { name, cpus, used_cpus, status, state, .. } = node;
     let ((sockets, cores, threads), features) = (node.topology(), or_null(&node.features));
-    let arch = match status.arch.as_str() {
-        "lx-amd64" => "x86_64",
-        "lx-arm64" => "aarch64",
-        other => or_null(other),
-    };
-    let address = status.address.map_or(name.clone(), |address| address.to_string());
+    let arch = or_null(node.architecture());
+    let address = node.address();
     let [all, used, free] =
         [node.memory_bytes, node.used_memory_bytes, status.mem_available_bytes].map(|bytes| bytes >> 20);
     let partitions: Vec<&str> =
         node.partitions.keys().map(|place| view.settings.queues[*place].name.as_str()).collect();
-    let mut offered = vec![format!("cpu={cpus},mem={},billing={cpus}", Units::Fitting.mib(all << 20))];
-    let mut taken = Vec::from_iter((*used_cpus > 0).then(|| format!("cpu={used_cpus}")));
-    taken.extend((used > 0).then(|| format!("mem={}", Units::Fitting.mib(used << 20))));
-    offered.extend(counts_of(node, |gres| gres.all));
-    taken.extend(counts_of(node, |gres| gres.used));
     let tmp_mib = status.hardware.tmp_bytes >> 20;
     let mut lines = vec![
         format!("NodeName={name} Arch={arch} CoresPerSocket={cores}"),
@@ -111,8 +94,8 @@ fn node_record(view: &View, node: &Node, style: Style) -> Record {
         format!("RealMemory={all} AllocMem={used} FreeMem={free} Sockets={sockets} Boards=1"),
         format!("State={} ThreadsPerCore={threads} TmpDisk={tmp_mib} Weight=1", state.complete()),
         format!("Partitions={}", partitions.join(",")),
-        format!("CfgTRES={}", offered.join(",")),
-        format!("AllocTRES={}", taken.join(",")),
+        format!("CfgTRES={}", offered_tres(&[node], &view.settings.policy.billing, false)),
+        format!("AllocTRES={}", used_tres(node)),
     ]);
     lines.extend(state.cause.as_ref().map(|cause| match cause.by.as_str() {
         "" => format!("Reason={}", typed(&cause.reason)),
@@ -125,21 +108,51 @@ fn node_record(view: &View, node: &Node, style: Style) -> Record {
 pub(super) fn nodes(out: &mut Output, style: Style, list: Option<&str>) -> Result<(), Failure> {
     let (names, view) = (host_list::expand_all(list)?, view::load(find::layout()?)?);
     let nodes = nodes::load(&view)?;
-    if names.is_empty() {
-        return nodes.iter().try_for_each(|node| style.write(out, &node_record(&view, node, style)));
+    let mut meant = Vec::from_iter(nodes.iter().filter(|_| names.is_empty()));
+    let mut missing = None;
+    for name in &names {
+        match nodes::find(&nodes, name)? {
+            Some(node) => meant.push(node),
+            None => {
+                missing = Some(name);
+                break;
+            }
+        }
     }
-    for name in names {
-        let Some(node) = nodes::find(&nodes, &name)? else { return style.not_found(out, "Node", &name) };
-        style.write(out, &node_record(&view, node, style))?;
+    if style.is_json {
+        json::write(
+            out,
+            &view.settings,
+            "nodes",
+            meant.iter().map(|node| Ok(json::nodes::node(&view, node))),
+        )?;
+    } else {
+        meant.iter().try_for_each(|node| style.write(out, &node_record(&view, node, style)))?;
     }
-    Ok(())
+    missing.map_or(Ok(()), |name| style.not_found(out, "Node", name))
+}
+
+/// Shows one reservation as JSON, or all that are not over.
+pub(super) fn reservations(out: &mut Output, name: Option<&str>) -> Result<(), Failure> {
+    let view = view::load(find::layout()?)?;
+    let nodes = nodes::load(&view)?;
+    let meant = view
+        .settings
+        .reservations
+        .iter()
+        .filter(|own| own.end.ms > now_ms() && name.is_none_or(|name| own.name == name));
+    json::write(
+        out,
+        &view.settings,
+        "reservations",
+        meant.map(|booking| Ok(json::nodes::reservation(&view, booking, &nodes))),
+    )
 }
 
 fn partition_record(view: &View, place: usize, is_default: bool, nodes: &[Node]) -> Record {
     let queue = &view.settings.queues[place];
     let own: Vec<&Node> = nodes.iter().filter(|node| node.partitions.contains_key(&place)).collect();
     let (count, cpus) = (own.len(), own.iter().map(|node| u64::from(node.cpus)).sum::<u64>());
-    let memory = Units::Fitting.mib(own.iter().map(|node| node.memory_bytes >> 20 << 20).sum());
     let or_all = |list: &[String]| if list.is_empty() { "ALL".to_owned() } else { list.join(",") };
     let mut access =
         format!("AllowGroups={} AllowAccounts={}", or_all(&queue.user_lists), or_all(&queue.projects));
@@ -161,7 +174,7 @@ fn partition_record(view: &View, place: usize, is_default: bool, nodes: &[Node])
         format!("OverTimeLimit=NONE PreemptMode={}", nodes::preempt_mode(&view.settings)),
         format!("State={state} TotalCPUs={cpus} TotalNodes={count} SelectTypeParameters=NONE"),
         "DefMemPerNode=UNLIMITED MaxMemPerNode=UNLIMITED".into(),
-        format!("TRES=cpu={cpus},mem={memory},node={count},billing={cpus}"),
+        format!("TRES={}", offered_tres(&own, view.settings.policy.billing_in(&queue.name), true)),
     ]
 }
 
@@ -173,6 +186,14 @@ pub(super) fn partitions(out: &mut Output, style: Style, name: Option<&str>) -> 
         return style.not_found(out, "Partition", name);
     }
     let mut meant = queues.iter().enumerate().filter(|(_, queue)| name.is_none_or(|name| queue.name == name));
+    if style.is_json {
+        return json::write(
+            out,
+            &view.settings,
+            "partitions",
+            meant.map(|(place, _)| Ok(json::nodes::partition(&view, place, &nodes))),
+        );
+    }
     let default = default_partition(&view.layout, &view.settings);
     meant.try_for_each(|(place, _)| {
         style.write(out, &partition_record(&view, place, place == default, &nodes))

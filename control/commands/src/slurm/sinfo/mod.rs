@@ -12,6 +12,7 @@ use files::host_list;
 use files::names::HostNames;
 use queue::view::{View, host_names};
 
+use super::json;
 use super::listing::forms::{long_duration, moment};
 use super::listing::nodes::{self, Node, NodeState, Usage};
 use super::listing::table::{self, Table};
@@ -41,10 +42,12 @@ Shows the partitions and the states of their nodes. A partition is a queue, and 
   -S, --sort=[-]LETTER,...   the order; the default is P,-t
   -h, --noheader             no header
   -i, --iterate=SECONDS      repeat for ever
+      --json                 in the form of Slurm 24.05
   --help                     this text
 ";
 
-const OPTIONS: [Known; 23] = [
+const OPTIONS: [Known; 24] = [
+    json::OPTION,
     ("all", Some('a'), Takes::Nothing),
     ("clusters", Some('M'), Takes::Value),
     ("dead", Some('d'), Takes::Nothing),
@@ -188,10 +191,25 @@ fn merge<'a>(rows: Vec<Row<'a>>, table: &Table<'_, Row<'a>>, is_exact: bool) -> 
     merged
 }
 
+fn list_as_json(out: &mut Output, view: &View, nodes: &[Node], rows: Vec<Row<'_>>) -> Result<(), Failure> {
+    let fields = fields::all();
+    let alike =
+        Table::of_names("Partition,StateComplete,CPUs,Memory,Features,Gres,GresUsed,Reason", &fields)?;
+    let rows = merge(rows.into_iter().filter(|row| !row.nodes.is_empty()).collect(), &alike, true);
+    let partitions = Vec::from_iter(
+        (0..view.settings.queues.len()).map(|place| json::nodes::partition(view, place, nodes)),
+    );
+    let entries = rows.iter().filter_map(|row| json::nodes::alike(&partitions[row.place], &row.nodes));
+    json::write(out, &view.settings, "sinfo", entries.map(Ok))
+}
+
 fn list(out: &mut Output, filter: &Filter<'_>, view: &View) -> Result<(), Failure> {
     let asked = filter.asked;
     let nodes = nodes::load(view)?;
     let mut rows = filter.rows(view, &nodes);
+    if json::is_asked(asked)? {
+        return list_as_json(out, view, &nodes, rows);
+    }
     let fields = fields::all();
     let table = asked.table(&default_format(asked, &rows), &fields)?;
     let shows_empty = !asked.has("Node") && table.fields().any(|field| field.name.starts_with("Partition"));
@@ -246,6 +264,9 @@ fn sinfo(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
     }
     let filter = Filter::new(&asked)?;
     asked.repeat(out, |out, view, _| match asked.has("reservation") {
+        true if asked.has("json") => {
+            Err(Failure::new("for reservations, use scontrol show reservation --json"))
+        }
         true => list_reservations(out, &asked, &view),
         false => list(out, &filter, &view),
     })

@@ -65,6 +65,10 @@ pub(super) fn all<'a>() -> Vec<Field<JobRow<'a>>> {
             by_task(row, row.task_text().unwrap_or_else(|| NOT_AVAILABLE.into()))
         }),
         field('j', "Name", "NAME", |row| Cell::typed(row.name)),
+        field(NO_LETTER, "HetJobID", "HET_JOB_ID", |row| if_any(row.component.map(|_| row.id.to_string()))),
+        field(NO_LETTER, "HetJobOffset", "HET_JOB_OFFSET", |row| {
+            if_any(row.component.map(|number| number.to_string()))
+        }),
         field('k', "Comment", "COMMENT", |row| given(&row.options.comment)),
         field('w', "WCKey", "WCKEY", |row| given(&row.options.wckey)),
         field('u', "UserName", "USER", |row| Cell::typed(row.owner)),

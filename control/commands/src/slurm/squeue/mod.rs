@@ -12,12 +12,12 @@ use files::names::HostNames;
 use plan::slurm::MIN_JOB_AGE_S;
 use queue::accounting::Wanted;
 
-use super::JobRef;
 use super::listing::forms::Units;
 use super::listing::jobs::{JobRow, Listing, Selection, state_codes};
 use super::listing::steps::StepReader;
 use super::listing::table::{self, Order};
 use super::listing::{Arguments, entries, owner_names, passes};
+use super::{JobRef, json};
 use crate::job::options::getopt::{Known, Takes};
 use crate::{Failure, Output, warn};
 
@@ -46,12 +46,14 @@ Shows the jobs that wait or run. With -t, it also shows those that have ended in
   -h, --noheader             no header
   --noconvert                memory in MiB
   -i, --iterate=SECONDS      repeat for ever
+      --json                 in the form of Slurm 24.05
   --help                     this text
 
 `qstat -j ID` says in full why a job waits.
 ";
 
-const OPTIONS: [Known; 29] = [
+const OPTIONS: [Known; 30] = [
+    json::OPTION,
     ("account", Some('A'), Takes::Value),
     ("all", Some('a'), Takes::Nothing),
     ("array", Some('r'), Takes::Nothing),
@@ -205,6 +207,14 @@ fn squeue(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
                 filter.hosts.iter().next().is_none()
                     || step.hosts.iter().any(|host| filter.hosts.contains(host))
             });
+            if json::is_asked(&asked)? {
+                return json::write(
+                    out,
+                    &listing.view.settings,
+                    "steps",
+                    steps.iter().map(|step| Ok(json::jobs::step(step))),
+                );
+            }
             let fields = step_fields::all();
             let table = asked.table(STEP_FORMAT, &fields)?;
             let steps = table::sort(steps, asked.value("sort").unwrap_or("P,i"), &fields)?;
@@ -235,11 +245,25 @@ fn write(
     // `Q` gives the order of `p`, and is cheaper.
     let keys = asked.value("sort").unwrap_or(if asked.has("start") { "S" } else { "P,t,-Q" });
     let order = Order::parse(keys, &fields)?;
-    if table.fields().chain(order.fields()).any(|field| fields::OF_FORECAST.contains(&field.name)) {
+    let is_json = json::is_asked(asked)?;
+    if is_json || table.fields().chain(order.fields()).any(|field| fields::OF_FORECAST.contains(&field.name))
+    {
         listing.forecast(&mut rows)?;
     }
     if asked.has("array") {
         rows = rows.into_iter().flat_map(JobRow::each_task).collect();
     }
-    Ok(table.write(out, !asked.has("noheader"), &order.sort(rows))?)
+    if rows.iter().any(|row| !row.options.components.is_empty()) {
+        rows = rows.into_iter().flat_map(JobRow::each_component).collect();
+    }
+    let rows = order.sort(rows);
+    if is_json {
+        return json::write(
+            out,
+            &listing.view.settings,
+            "jobs",
+            rows.iter().map(|row| Ok(json::jobs::job(row))),
+        );
+    }
+    Ok(table.write(out, !asked.has("noheader"), &rows)?)
 }

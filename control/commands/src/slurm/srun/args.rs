@@ -5,9 +5,10 @@ use std::time::Duration;
 use plan::config::resources::whole;
 use pmi::Protocols;
 
+use super::members::Written;
 use super::resources::Resources;
 use crate::job::options::getopt::{Given, Known, Takes};
-use crate::job::options::slurm::{host_list, seconds};
+use crate::job::options::slurm::{HINTS, host_list, seconds};
 use crate::slurm::allocation::{Voice, take, take_patience, take_x11};
 use crate::{Failure, warn};
 
@@ -34,6 +35,8 @@ const OWN: &[Known] = &[
     ("external-launcher", None, Takes::Nothing),
     ("slurmd-debug", None, Takes::Value),
     ("interactive", None, Takes::Nothing),
+    ("het-group", None, Takes::Value),
+    ("multi-prog", None, Takes::Nothing),
     ("x11", None, Takes::Optional),
     ("help", Some('h'), Takes::Nothing),
     ("usage", None, Takes::Nothing),
@@ -43,8 +46,6 @@ const OWN: &[Known] = &[
 const REFUSED: &[Known] = &[
     ("bcast", None, Takes::Optional),
     ("epilog", None, Takes::Value),
-    ("het-group", None, Takes::Value),
-    ("multi-prog", None, Takes::Nothing),
     ("no-allocate", Some('Z'), Takes::Nothing),
     ("prolog", None, Takes::Value),
     ("relative", Some('r'), Takes::Value),
@@ -147,7 +148,12 @@ pub(super) struct Args {
     pub name: Option<String>,
     pub required: Vec<String>,
     pub excluded: Vec<String>,
-    pub is_cyclic: Option<bool>,
+    /// `--distribution`.
+    pub distribution: Option<String>,
+    /// `--het-group`.
+    pub components: Vec<usize>,
+    /// `--multi-prog`: the first word names a file with the command of each rank.
+    pub is_multi_program: bool,
     pub overlaps: bool,
     /// The tasks may use only the CPUs that the step has taken.
     pub is_exact: bool,
@@ -254,7 +260,14 @@ impl Args {
             || words.first().is_some_and(|word| LAUNCHERS.contains(&file_name(word)));
         let [is_quiet, is_verbose, overlaps, keeps_counts, has_labels, is_unbuffered, has_terminal] =
             ["quiet", "verbose", "overlap", "preserve-env", "label", "unbuffered", "pty"].map(&mut has);
-        let [is_exact, is_whole, is_interactive] = ["exact", "whole", "interactive"].map(has);
+        let [is_exact, is_whole, is_interactive, is_multi_program] =
+            ["exact", "whole", "interactive", "multi-prog"].map(has);
+        let distribution = last(given, &["distribution"]).map(|(_, how)| how.clone());
+        take_choice(&mut given.clone(), "distribution", [&["block", "*"], &["cyclic"]])?;
+        let components = take(given, "het-group")
+            .map(|list| super::programs::numbers(&list).ok_or_else(|| refused("het-group", &list)));
+        let components =
+            components.transpose()?.unwrap_or_default().into_iter().map(|number| number as usize).collect();
         if has_terminal && (has_labels || last(given, &["input", "output", "error"]).is_some()) {
             warn("--label, --input, --output and --error have no effect with --pty");
         }
@@ -269,7 +282,9 @@ impl Args {
             name,
             required: Vec::new(),
             excluded: Vec::new(),
-            is_cyclic: take_choice(given, "distribution", [&["block", "*"], &["cyclic"]])?,
+            distribution,
+            components,
+            is_multi_program,
             overlaps,
             is_exact: is_exact || cpus_per_task.is_some(),
             is_whole,
@@ -294,8 +309,14 @@ impl Args {
         })
     }
 
+    /// The options of a step in an existing job.
+    pub fn of_step(Written { mut given, words }: Written) -> Result<Args, Failure> {
+        let mut args = Args::take(&mut given, words)?;
+        args.take_for_existing_job(given).map(|()| args)
+    }
+
     /// Reads the options that a new job would have taken care of.
-    pub fn take_for_existing_job(&mut self, given: Vec<Given>) -> Result<(), Failure> {
+    fn take_for_existing_job(&mut self, given: Vec<Given>) -> Result<(), Failure> {
         // A step's own list may be longer than a job's. A value with a slash names a file.
         let hosts = |option: &str, value: &str| match value.contains('/') {
             true => host_list(option, value).map_err(Failure::new),
@@ -314,7 +335,7 @@ impl Args {
                 }
                 _ if READ.contains(&name) || self.resources.set(name, &value) => {}
                 _ if repeated.is_some_and(|(_, own)| std::env::var(own).is_ok_and(|own| own == value)) => {}
-                _ if repeated.is_some() || WITHOUT_EFFECT.contains(&name) => {
+                _ if repeated.is_some() || WITHOUT_EFFECT.contains(&name) || HINTS.contains(&name) => {
                     warn(&format!("--{name} has no effect on a step"));
                 }
                 _ => return Err(refused(name, &value)),
@@ -339,14 +360,11 @@ fn file_name(path: &str) -> &str {
 #[allow(clippy::unwrap_used)]
 pub(super) mod tests {
     use super::*;
-    use crate::job::options::slurm::OPTIONS;
-    use crate::job::options::{getopt, text};
+    use crate::job::options::text;
 
     /// The options of a step in an existing job.
     pub fn read(line: &str) -> Result<Args, Failure> {
-        let (mut given, words) = getopt::parse(&[&known(OPTIONS)], text::split(line).unwrap(), true).unwrap();
-        let mut args = Args::take(&mut given, words)?;
-        args.take_for_existing_job(given).map(|()| args)
+        Args::of_step(super::super::members::parse(text::split(line).unwrap()).unwrap().remove(0))
     }
 
     #[test]
@@ -371,7 +389,7 @@ pub(super) mod tests {
         for option in [
             "--mpi=cray",
             "--x11=some",
-            "--multi-prog",
+            "--relative=1",
             "--distribution=plane=2",
             "--dependency=1",
             "--ntasks=100001",

@@ -289,13 +289,6 @@ pub(super) fn run(
     recorder: &Recorder,
 ) -> Result<Outcome, Failure> {
     let (input, output) = (input(&step)?, Output::open(args, &step)?);
-    if args.is_verbose {
-        for pmi::HostRanks { name, ranks } in &step.mpi.hosts {
-            let count = ranks.len();
-            args.voice
-                .info(&format!("launching StepId={}.{} on host {name}, {count} tasks", job.id, step.number));
-        }
-    }
     let raw = if args.has_terminal { Raw::enter()? } else { None };
     let (hosts, places) = (
         Vec::from_iter(step.hosts().map(str::to_owned)),

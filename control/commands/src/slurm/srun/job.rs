@@ -1,6 +1,8 @@
 //! The job in which a step runs. A job's own variables describe it. Where they are missing, the queue does.
 
 use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::ops::Range;
 use std::path::PathBuf;
 
 use files::layout::Layout;
@@ -10,8 +12,8 @@ use plan::slurm::{Reach, Signal};
 use plan::steps::Capacity;
 use plan::{Command, Ranges, RunKey, Share, TaskId};
 use queue::grant::Grant;
-use queue::steps::host::{self, SHARES, Shares};
-use queue::variables::{RUN, STEPS};
+use queue::steps::host::{self, Portion, SHARES, Shares};
+use queue::variables::{OF_COMPONENT, RUN, STEPS};
 use queue::{heartbeat, inbox, recover};
 
 use crate::job::exported::exported;
@@ -32,8 +34,12 @@ pub(super) struct Job {
     /// `None` unless the job is an array.
     pub task: Option<TaskId>,
     pub name: String,
-    /// Its hosts, with their CPUs.
+    /// Its hosts, with their CPUs. A heterogeneous job has an entry for each component on a host.
     pub hosts: Vec<(String, u32)>,
+    /// The places of those that the step may use.
+    pub own: Range<usize>,
+    /// Its component that the step runs in, if it is heterogeneous.
+    pub component: Option<usize>,
     /// The host on which this process runs as a part of the job.
     pub own_host: Option<String>,
     /// Its variables, from which a step takes its defaults. Empty for a caller outside the job.
@@ -92,6 +98,8 @@ impl Job {
             id: variables.get("SLURM_JOB_ID")?.parse().ok()?,
             task: variables.contains_key("SLURM_ARRAY_TASK_ID").then_some(key.task),
             name: variables.get("SLURM_JOB_NAME")?.clone(),
+            own: 0..names.len(),
+            component: None,
             hosts: names.into_iter().zip(cpus).collect(),
             own_host: None,
             variables: BTreeMap::new(),
@@ -140,12 +148,12 @@ impl Job {
         let amounts = Shares {
             gpus: shares.iter().map(|share| share.gpus().len() as u32).collect(),
             memory_bytes: grant.map(|grant| grant.memory_on_hosts).unwrap_or_default(),
+            components: Portion::of_components(&run.allocation),
             ..Shares::default()
-        };
-        // An exclusive job has all CPUs of its hosts.
+        }; // An exclusive job has all CPUs of its hosts. The previous release does not record their number.
         let with_cpus = |share: &Share| {
-            if !job.new.request.is_exclusive() {
-                return Ok((share.host.clone(), share.slots));
+            if !job.new.request.is_exclusive() || share.whole_slots > 0 {
+                return Ok((share.host.clone(), share.cpu_count()));
             }
             let fixed = settings.host(&share.host).and_then(|host| host.slots);
             let all = fixed.or(heartbeat::read(layout, &share.host)?.map(|status| status.slots));
@@ -157,7 +165,7 @@ impl Job {
             ("SLURM_JOB_NAME", job.new.full_name().to_owned()),
             ("SLURM_JOB_USER", me.name),
             ("SLURM_JOB_UID", me.uid.to_string()),
-            ("SLURM_JOB_GID", me.gid.to_string()),
+            ("SLURM_JOB_GID", users::number_of_group(&job.new.group).unwrap_or(me.gid).to_string()),
             ("SLURM_JOB_PARTITION", settings.queue_name(run.allocation.queue()).to_owned()),
             ("SLURM_JOB_QOS", run.allocation.qos_name().to_owned()),
             ("SLURM_CLUSTER_NAME", settings.cluster_name().to_owned()),
@@ -170,6 +178,8 @@ impl Job {
             id,
             task,
             name: job.new.full_name().to_owned(),
+            own: 0..shares.len(),
+            component: None,
             hosts: shares.iter().map(with_cpus).collect::<files::Result<_>>()?,
             own_host: None,
             variables: BTreeMap::new(),
@@ -220,6 +230,61 @@ impl Job {
         Ok(Job { variables: allocation.variables.clone(), ..job })
     }
 
+    /// The job as one of its components sees it. An ordinary job has only the first.
+    pub fn component(&self, number: usize) -> Result<Job, Failure> {
+        let all = &self.shares.components;
+        if number >= all.len().max(1) {
+            return Err(self.refusal(&format!("it has no component {number}")));
+        }
+        let mut job = self.clone();
+        if let Some(own) = all.get(number) {
+            let first: usize = all[..number].iter().map(Vec::len).sum();
+            job.own = first..first + own.len();
+            job.component = Some(number);
+            job.hosts =
+                self.portions().map(|portion| (portion.host.clone(), portion.cpus.len() as u32)).collect();
+            job.shares.gpus = self.portions().map(|portion| portion.gpus.len() as u32).collect();
+            job.shares.memory_bytes = self.portions().map(|portion| portion.memory_bytes).collect();
+            job.variables = job.in_component(self.variables.clone());
+            let names =
+                job.variables.keys().filter_map(|name| name.strip_suffix(&format!("{OF_COMPONENT}{number}")));
+            job.restored.extend(names.map(|name| (name.to_owned(), job.variables[name].clone())));
+        }
+        Ok(job)
+    }
+
+    /// What its components have, in the order of [`Job::hosts`].
+    pub fn portions(&self) -> impl Iterator<Item = &Portion> {
+        self.shares.components.iter().flatten()
+    }
+
+    /// Replaces the variables that describe the first component with those of the step's.
+    pub fn in_component(&self, mut variables: BTreeMap<String, String>) -> BTreeMap<String, String> {
+        let Some(number) = self.component.filter(|number| *number > 0) else { return variables };
+        let of =
+            |number: usize| {
+                let ending = format!("{OF_COMPONENT}{number}");
+                BTreeMap::from_iter(variables.iter().filter_map(|(name, value)| {
+                    Some((name.strip_suffix(&ending)?.to_owned(), value.clone()))
+                }))
+            };
+        let [first, own] = [0, number].map(of);
+        variables.retain(|name, _| !first.contains_key(name));
+        variables.extend(own);
+        variables
+    }
+
+    /// The address of this host from which the job's first host is reached. Nothing is sent.
+    pub fn launch_address(&self) -> Result<IpAddr, Failure> {
+        let first = heartbeat::read(&self.layout, &self.hosts[0].0)?.and_then(|status| status.address);
+        let first = first.unwrap_or(Ipv4Addr::LOCALHOST.into());
+        let any =
+            if first.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
+        let socket = UdpSocket::bind((any, 0))?;
+        socket.connect((first, 1))?;
+        Ok(socket.local_addr()?.ip())
+    }
+
     /// A positive number in one of its variables.
     pub fn number(&self, name: &str) -> Option<u32> {
         self.variables.get(name)?.parse().ok().filter(|number| *number > 0)
@@ -252,7 +317,10 @@ impl Job {
         };
         let runs = queue.jobs.get(&self.key.job).into_iter().flat_map(|job| job.runs_among(None));
         runs.filter(|(key, _)| *key == self.key)
-            .flat_map(|(_, run)| &run.allocation.shares)
+            .flat_map(|(_, run)| match &run.allocation.components[..] {
+                [] => Vec::from_iter(&run.allocation.shares),
+                all => all.iter().flatten().collect(),
+            })
             .map(on_host)
             .collect()
     }

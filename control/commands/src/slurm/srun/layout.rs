@@ -23,6 +23,8 @@ pub(super) struct Shape {
     /// The tasks may use only the CPUs that the step has taken.
     pub is_exact: bool,
     pub binding: Binding,
+    /// `--ntasks-per-node` of the step or the job, if it describes the step.
+    pub tasks_per_node: Option<u32>,
     is_cyclic: bool,
 }
 
@@ -45,10 +47,10 @@ fn tasks_and_hosts(args: &Args, job: &Job, by_task: Option<&GpuOption>) -> Resul
     if args.is_interactive {
         return Ok(Need::new(1, 1, 1));
     }
-    let names = || job.hosts.iter().map(|(name, _)| name.as_str());
+    let names = || job.hosts[job.own.clone()].iter().map(|(name, _)| name.as_str());
     let place = |wanted: &String| {
         let found = find_host(wanted, names())?;
-        Ok::<_, Failure>(names().position(|name| Some(name) == found))
+        Ok::<_, Failure>(names().position(|name| Some(name) == found).map(|place| job.own.start + place))
     };
     let excluded = args.excluded.iter().map(place).collect::<Result<Vec<_>, _>>()?;
     let required = args.required.iter().map(place).collect::<Result<Option<Vec<_>>, _>>()?;
@@ -57,9 +59,8 @@ fn tasks_and_hosts(args: &Args, job: &Job, by_task: Option<&GpuOption>) -> Resul
         .ok_or_else(|| job.refusal("Requested node configuration is not available"))?;
     required.sort_unstable();
     required.dedup();
-    let mut optional: Vec<usize> = (0..job.hosts.len())
-        .filter(|host| !excluded.contains(&Some(*host)) && !required.contains(host))
-        .collect();
+    let mut optional: Vec<usize> =
+        job.own.clone().filter(|host| !excluded.contains(&Some(*host)) && !required.contains(host)).collect();
     let usable = required.len() + optional.len();
     let (least, most) = match args.nodes {
         Some((least, most)) => (least as usize, (most.max(least) as usize).min(usable)),
@@ -72,10 +73,23 @@ fn tasks_and_hosts(args: &Args, job: &Job, by_task: Option<&GpuOption>) -> Resul
     let on_all = |each: u32| each.saturating_mul(most as u32);
     let inherited = job.number("SLURM_NTASKS_PER_NODE").map(on_all);
     let for_gpus = by_task.zip(args.resources.gpus.as_ref());
-    let tasks = (args.tasks.or(args.tasks_per_node.map(on_all)))
+    // With only `--cpus-per-task`, the tasks fill the hosts.
+    let filling = |each: u32| {
+        required
+            .iter()
+            .chain(&optional)
+            .take(most)
+            .map(|host| job.hosts[*host].1 / each)
+            .sum::<u32>()
+            .max(most as u32)
+    };
+    let tasks = args
+        .tasks
         .or(for_gpus.and_then(|(by_task, amount)| tasks_for_gpus(by_task.gpus, amount.gpus, most as u32)))
-        .or(inherited.filter(|_| most < job.hosts.len()))
-        .or(job.number("SLURM_NTASKS").or(inherited))
+        .or(inherited.filter(|_| most < job.own.len() && args.tasks_per_node.is_none()))
+        .or(job.number("SLURM_NTASKS"))
+        .or(args.tasks_per_node.map(on_all).or(inherited))
+        .or(args.cpus_per_task.map(filling))
         .unwrap_or(most as u32);
     if tasks > TASKS_MAX {
         return Err(job.refusal(&format!("a step may have {TASKS_MAX} tasks")));
@@ -86,12 +100,18 @@ fn tasks_and_hosts(args: &Args, job: &Job, by_task: Option<&GpuOption>) -> Resul
         ));
     }
     let nodes = most.min(tasks as usize);
+    let tasks_per_node = args.tasks_per_node.filter(|each| each.saturating_mul(nodes as u32) >= tasks);
+    if let (Some(each), None) = (args.tasks_per_node, tasks_per_node) {
+        warn(&format!(
+            "--ntasks-per-node={each} has no effect: the step has {tasks} tasks on {nodes} nodes; add --ntasks to change that"
+        ));
+    }
     // A list with more hosts than the step needs is a list to choose from.
     if nodes < required.len() {
         optional = std::mem::take(&mut required);
     }
     Ok(Need {
-        most_per_node: args.tasks_per_node.unwrap_or(tasks),
+        most_per_node: tasks_per_node.unwrap_or(tasks),
         cpus_per_task: args.cpus_per_task.unwrap_or(1),
         overcommits: args.overcommits,
         required,
@@ -120,9 +140,12 @@ impl Shape {
             when_idle: when_idle.ok_or_else(|| job.refusal("More processors requested than permitted"))?,
             is_exact: args.is_exact && !args.is_whole && !is_whole,
             binding: Binding::default(),
-            is_cyclic: args.is_cyclic.unwrap_or(
-                job.variables.get("SLURM_DISTRIBUTION").is_some_and(|how| how.starts_with("cyclic")),
-            ),
+            tasks_per_node: None,
+            is_cyclic: args
+                .distribution
+                .as_ref()
+                .or(job.variables.get("SLURM_DISTRIBUTION"))
+                .is_some_and(|how| how.starts_with("cyclic")),
         };
         // The job's own `--cpus-per-task` holds for the steps that it leaves room for.
         if let Some(cpus_per_task) =
@@ -136,6 +159,9 @@ impl Shape {
         let by_task = own_by_task.as_ref().map(|own| own.gpus);
         let by_task = by_task.or_else(|| shape.inherit_gpus(job, asked.is_some(), is_whole));
         shape.take_rest(args);
+        let busiest = shape.need.tasks.div_ceil(shape.need.nodes.max(1) as u32);
+        shape.tasks_per_node =
+            args.tasks_per_node.or(job.number("SLURM_NTASKS_PER_NODE")).filter(|each| *each == busiest);
         let gpus = match by_task {
             Some(Gpus::PerTask(count)) => GpuBind::PerTask(count),
             Some(Gpus::TasksPerGpu(count)) => GpuBind::Single(count),
@@ -346,10 +372,8 @@ mod tests {
             ("-w n[2-3] -n1", "[[], [0], []]"),
             ("-w n2 -n3 -O", "[[], [0, 1, 2], []]"),
             ("-n11", "Unable to create step for job 7: More processors requested than permitted"),
-            (
-                "-n4 --ntasks-per-node=1",
-                "Unable to create step for job 7: More processors requested than permitted",
-            ),
+            ("-n4 --ntasks-per-node=1", "[[0, 1], [2], [3]]"),
+            ("-c2", "[[0, 1], [2], [3, 4]]"),
             ("-x n[1-3]", "Only allocated 0 nodes asked for 1"),
             ("-N4", "Only allocated 3 nodes asked for 4"),
             ("-w n4", "Unable to create step for job 7: Requested node configuration is not available"),

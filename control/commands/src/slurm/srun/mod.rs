@@ -2,13 +2,14 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `args`, `resources` | the options |
+//! | `args`, `resources`, `programs` | the options, and the file of `--multi-prog` |
+//! | `members` | the parts of a heterogeneous step |
 //! | `job` | finds the job and its hosts |
 //! | `layout` | works out what the step needs of the job |
 //! | `record` | waits for that, and notes the step's usage and end for the listings |
 //! | `step` | what each host is to run |
 //! | `hosts` | runs the tasks of this host directly, and the others through the streams that `qrsh -inherit` uses |
-//! | `attend`, `output` | pass on input, signals and output, and work out the exit code |
+//! | `attend`, `output`, `verbose` | pass on input, signals and output, and work out the exit code |
 //!
 //! 1. `srun` has no rights of its own. On any other host the job's task server starts the tasks, as the job's user and in the
 //!    job's cgroup, and it accepts only that user's streams (`a_step_runs_only_for_the_owner_and_within_the_job`).
@@ -20,10 +21,13 @@ mod deadline;
 mod hosts;
 mod job;
 mod layout;
+mod members;
 mod output;
+mod programs;
 mod record;
 mod resources;
 mod step;
+mod verbose;
 
 use std::ffi::OsString;
 use std::io::Write;
@@ -34,18 +38,17 @@ use std::sync::atomic::AtomicBool;
 use super::allocation::{Allocation, End, Request, take};
 use super::signals::{self, Signals};
 use super::{USAGE_ERROR, VERSION, submit};
-use crate::job::options::getopt::{self, Given};
-use crate::job::options::slurm::OPTIONS;
+use crate::job::options::getopt::Given;
 use crate::{Failure, text_args};
 use args::Args;
 use attend::Outcome;
 use job::Job;
-use layout::Shape;
+use members::{Member, Written};
 use record::Recorder;
 use step::Step;
 
 const HELP: &str = "\
-usage: srun [options] command [arguments]
+usage: srun [options] command [arguments] [: [options] command [arguments]]...
 
 Runs one copy of the command for each task. Inside a job, or under salloc, it uses that job's hosts. Otherwise it submits
 a job with the resource options of sbatch, and waits. The exit code is the largest of the tasks.
@@ -59,6 +62,8 @@ Tasks
   -x, --exclude=LIST            do not use these
   -m, --distribution=NODES[:SOCKETS]   the order of the ranks: block or cyclic
   --mpi=none|pmi2|pmix|list     what MPI programs are offered (default: all)
+  --multi-prog                  the command is a file with lines RANKS COMMAND
+  --het-group=N,...             the components of a heterogeneous job to run in
   --interactive                 one task on the first node, which takes nothing from other steps
   -J, --job-name=NAME           the step's name
   --jobid=ID                    run in this job of yours
@@ -94,7 +99,7 @@ Control
   -K, --kill-on-bad-exit[=0|1]  end all tasks when one fails
   -W, --wait=SECONDS            end all tasks this long after the first has ended
   -I, --immediate[=SECONDS]     fail unless it starts at once, or in this time
-  -v, --verbose                 name the hosts of the step
+  -v, --verbose                 show the options in force, and the hosts of the step
   -Q, --quiet                   print only errors
   --help                        this text
 ";
@@ -105,24 +110,53 @@ pub(crate) fn main(args: Vec<OsString>) -> ExitCode {
 }
 
 fn srun(args: Vec<OsString>) -> Result<(), Failure> {
-    let (mut given, words) = getopt::parse(&[&args::known(OPTIONS)], text_args(args)?, true)
-        .map_err(|text| Failure { text, code: USAGE_ERROR })?;
-    if let Some(text) = given.iter().map(|(name, value)| (*name, value.as_str())).find_map(about_itself) {
+    let mut all = members::parse(text_args(args)?).map_err(|text| Failure { text, code: USAGE_ERROR })?;
+    if let Some(text) =
+        all[0].given.iter().map(|(name, value)| (*name, value.as_str())).find_map(about_itself)
+    {
         return Ok(writeln!(std::io::stdout(), "{}", text.trim_end())?);
     }
-    if words.is_empty() {
-        return Err(Failure::new("No command given to execute."));
+    for Written { given, words } in &mut all {
+        if words.is_empty() {
+            return Err(Failure::new("No command given to execute."));
+        }
+        submit::check_together(given)?;
+        *given = args::with_environment(std::mem::take(given));
     }
-    submit::check_together(&given)?;
     ::steps::raise_file_limit();
     signals::survive_large_files()?;
-    given = args::with_environment(given);
-    let named = take(&mut given, "jobid");
-    let status = match named.or_else(job::id_in_environment) {
-        Some(id) => in_job(&id, given, words)?,
-        None => in_new_job([submit::from_environment("SLURM"), given].concat(), words)?,
+    let status = match take(&mut all[0].given, "jobid").or_else(job::id_in_environment) {
+        Some(id) => in_job(&id, all)?,
+        None => in_new_job(all)?,
     };
     if status == 0 { Ok(()) } else { Err(Failure::silent(status)) }
+}
+
+/// Runs a command once on each host of a job, beside its other steps. The default is the job of this process.
+pub(super) fn on_each_host(id: Option<&str>, given: Vec<Given>, words: Vec<String>) -> Result<u8, Failure> {
+    let id = id.map(str::to_owned).or_else(job::id_in_environment).ok_or_else(|| {
+        Failure::new(
+            "Need a job id to run this command. Run from within a Slurm job or use the --jobid option.",
+        )
+    })?;
+    let job = Job::find(&id)?;
+    let mut args = Args::of_step(Written { given, words })?;
+    args.overlaps = true;
+    args.overcommits = true;
+    args.is_launcher = true;
+    let in_component = |number: usize| {
+        let hosts = job.component(number)?.own.len() as u32;
+        Ok(Args {
+            components: vec![number],
+            tasks: Some(hosts),
+            nodes: Some((hosts, hosts)),
+            tasks_per_node: Some(1),
+            ..args.clone()
+        })
+    };
+    let all =
+        (0..job.shares.components.len().max(1)).map(in_component).collect::<Result<Vec<_>, Failure>>()?;
+    Ok(run_step(&members::place(&all, &job)?, None, None)?.worst.status())
 }
 
 /// The answer to an option that starts nothing.
@@ -135,20 +169,37 @@ fn about_itself(option: (&str, &str)) -> Option<&'static str> {
     }
 }
 
-fn in_job(id: &str, mut given: Vec<Given>, words: Vec<String>) -> Result<u8, Failure> {
-    let mut args = Args::take(&mut given, words)?;
-    args.take_for_existing_job(given)?;
-    Ok(run_step(&args, &Job::find(id)?, None, None)?.worst.status())
+fn in_job(id: &str, all: Vec<Written>) -> Result<u8, Failure> {
+    let given = all[0].given.clone();
+    let all = all.into_iter().map(Args::of_step).collect::<Result<Vec<_>, _>>()?;
+    let members = members::place(&all, &Job::find(id)?)?;
+    verbose::options(&members[0], &given);
+    Ok(run_step(&members, None, None)?.worst.status())
 }
 
-fn in_new_job(mut given: Vec<Given>, words: Vec<String>) -> Result<u8, Failure> {
-    let args = Args::take(&mut given, words)?;
-    let name = args.program();
-    let request =
-        Request { voice: args.voice, name, words: &args.words, given: &given, patience: args.patience };
+fn in_new_job(mut written: Vec<Written>) -> Result<u8, Failure> {
+    written[0].given.splice(0..0, submit::from_environment("SLURM"));
+    submit::show_options("srun", &written[0].given);
+    let all = written
+        .iter_mut()
+        .map(|own| Args::take(&mut own.given, own.words.clone()))
+        .collect::<Result<Vec<_>, _>>()?;
+    let given = Vec::from_iter(written.into_iter().map(|own| own.given));
+    let args = &all[0];
+    let request = Request {
+        voice: args.voice,
+        name: args.program(),
+        words: &args.words,
+        given: &given,
+        patience: args.patience,
+    };
     let (allocation, signals) = Allocation::request(&request)?;
     let run = || {
-        run_step(&args, &Job::of_allocation(&allocation)?, Some(signals), Some(allocation.is_revoked.clone()))
+        run_step(
+            &members::place(&all, &Job::of_allocation(&allocation)?)?,
+            Some(signals),
+            Some(allocation.is_revoked.clone()),
+        )
     };
     let end = run().and_then(|outcome| {
         if outcome.is_interrupted && outcome.worst != End::Exited(0) {
@@ -160,22 +211,28 @@ fn in_new_job(mut given: Vec<Given>, words: Vec<String>) -> Result<u8, Failure> 
     end.map(End::status)
 }
 
-/// Waits for the step's resources, and runs it. Without `signals`, a signal ends that wait.
+/// Waits for the step's resources, and runs it. Without `signals`, a signal ends that wait. The options of the first
+/// member control the whole step, and its record gets the usage.
 fn run_step(
-    args: &Args,
-    job: &Job,
+    members: &[Member],
     signals: Option<Signals>,
     is_revoked: Option<Arc<AtomicBool>>,
 ) -> Result<Outcome, Failure> {
-    let shape = Shape::new(args, job)?;
-    let seat = record::wait_for_seat(args, job, &shape)?;
+    let Member { args, job, .. } = &members[0];
+    let seats = members
+        .iter()
+        .map(|own| record::wait_for_seat(&own.args, &own.job, &own.shape))
+        .collect::<Result<Vec<_>, _>>()?;
     let signals = signals.map_or_else(Signals::catch, Ok)?;
-    let step = Step::new(args, job, &shape, &seat.admitted);
-    let recorder = Recorder::start(seat);
+    let step = Step::new(&Vec::from_iter(members.iter().zip(seats.iter().map(|seat| &seat.admitted))));
+    let recorders = Vec::from_iter(seats.into_iter().map(Recorder::start));
     let outcome = step.and_then(|step| {
+        if args.is_verbose {
+            verbose::launch(args.voice, job, &step);
+        }
         job.start_task_servers(step.hosts())?;
-        attend::run(args, job, step, signals, is_revoked, &recorder)
+        attend::run(args, job, step, signals, is_revoked, &recorders[0])
     });
-    recorder.finish(outcome.as_ref().ok());
+    recorders.into_iter().for_each(|recorder| recorder.finish(outcome.as_ref().ok()));
     outcome
 }

@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use files::host_list;
+use files::version::{self, SCHEDULER_6};
 use ha::stream::terminal::Size;
 use ha::stream::{Start, Task};
+use plan::Ranges;
 use plan::steps::{Gpus, Memory, Part};
 use pmi::{HostRanks, Plan, Protocols};
 use queue::slurm::{FileNames, file_name};
@@ -14,17 +16,27 @@ use queue::steps::host::{self, Placement};
 use steps::x11::Screen;
 
 use super::args::Args;
-use super::job::{INTERACTIVE_STEP, Job};
-use super::layout::Shape;
+use super::job::INTERACTIVE_STEP;
+use super::members::Member;
+use super::programs;
 use crate::job::exported::exported;
 use crate::job::options::values;
 use crate::slurm::allocation::{self, X11};
-use crate::{Failure, find};
+use crate::{Failure, find, warn};
 
 const NULL: &str = "/dev/null";
 /// The variables that a task has without `--export=ALL`, besides those of the scheduler.
-const BASIC: [&str; 8] =
-    ["HOME", "USER", "LOGNAME", "PATH", "TMPDIR", "TERM", "CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"];
+const BASIC: [&str; 9] = [
+    "HOME",
+    "USER",
+    "LOGNAME",
+    "PATH",
+    "TMPDIR",
+    "TERM",
+    "CUDA_DEVICE_ORDER",
+    "CUDA_VISIBLE_DEVICES",
+    "ROCR_VISIBLE_DEVICES",
+];
 
 /// Where a task's input comes from, or where its output goes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -110,68 +122,137 @@ fn x11(args: &Args) -> Result<Option<(String, Screen)>, Failure> {
     }
 }
 
+/// What a host needs to bind the tasks of a part. A component has only some of the job's CPUs and GPUs there.
+fn placement(Member { job, shape, .. }: &Member, part: &Part) -> Placement {
+    let cpus = shape.is_exact.then(|| part.cpus.clone());
+    let gpus = (shape.need.gpus != Gpus::All).then(|| part.gpus.clone());
+    let binding = shape.binding.clone();
+    let Some(portion) = job.portions().nth(part.host) else {
+        return Placement { slots: shape.hosts[part.host].cpus, cpus, gpus, binding };
+    };
+    let among = |places: Option<Ranges>, all: &[u32]| {
+        let own =
+            (0..).zip(all).filter(|(place, _)| places.as_ref().is_none_or(|places| places.contains(*place)));
+        Some(own.map(|(_, place)| u64::from(*place)).collect())
+    };
+    Placement {
+        slots: portion.all_cpus,
+        cpus: among(cpus, &Vec::from_iter(portion.cpus.clone())),
+        gpus: among(gpus, &portion.gpus),
+        binding,
+    }
+}
+
+/// The hosts of all members, with their ranks.
+fn ranks_of(members: &[(&Member, &Admitted)]) -> Vec<HostRanks> {
+    let mut all = Vec::new();
+    let mut first = 0;
+    for (Member { job, shape, .. }, admitted) in members {
+        for (part, ranks) in admitted.parts.iter().zip(shape.ranks(&admitted.parts)) {
+            all.push(HostRanks {
+                name: job.hosts[part.host].0.clone(),
+                ranks: ranks.iter().map(|rank| first + rank).collect(),
+            });
+        }
+        first += shape.need.tasks;
+    }
+    all
+}
+
 impl Step {
-    pub fn new(args: &Args, job: &Job, shape: &Shape, admitted: &Admitted) -> Result<Step, Failure> {
-        let number = admitted.number;
+    pub fn new(members: &[(&Member, &Admitted)]) -> Result<Step, Failure> {
+        let (Member { args, job, .. }, &Admitted { number, .. }) = members[0];
+        let used = ranks_of(members);
+        let mut mpi = Plan {
+            name: format!("brickyard.{}.{number}", job.key),
+            job: job.id,
+            step: number,
+            protocols: if args.is_launcher { Protocols::None } else { args.mpi.unwrap_or(Protocols::Any) },
+            hosts: used.clone(),
+            own: 0,
+        };
+        // Each member has its own server on a host, and MPI expects one for each name.
+        for (place, host) in mpi.hosts.iter_mut().enumerate().skip(members[0].1.parts.len()) {
+            if used[..place].iter().any(|earlier| earlier.name == host.name) {
+                host.name = format!("{}-{place}", host.name);
+            }
+        }
+        let (x11_hosts, screen) = x11(args)?.unzip();
+        let mut common = named([("SLURM_UMASK", format!("{:04o}", crate::job::submit::umask()))]);
+        common.extend(x11_hosts.map(|hosts| (X11.to_owned(), hosts)));
+        match job.launch_address() {
+            Ok(address) => common.extend(named([("SLURM_LAUNCH_NODE_IPADDR", address.to_string())])),
+            Err(failure) => warn(&format!("the tasks get no SLURM_LAUNCH_NODE_IPADDR: {}", failure.text)),
+        }
+        let mut step = Step {
+            number,
+            parts: Vec::new(),
+            tasks: vec![
+                (0, [Route::Own, Route::Own, Route::Own]);
+                used.iter().map(|host| host.ranks.len()).sum()
+            ],
+            appends: args
+                .appends
+                .unwrap_or(job.variables.get("SLURM_OPEN_MODE").is_some_and(|mode| mode.starts_with('a'))),
+            mpi,
+            screen,
+            limits_memory: members.iter().any(|(own, _)| own.shape.need.memory != Memory::Shared),
+        };
+        for (member, admitted) in members {
+            let mut all = variables(member, number, &used);
+            all.extend(common.clone());
+            step.add(member, admitted, &all)?;
+        }
+        Ok(step)
+    }
+
+    /// Adds the parts of a member.
+    fn add(
+        &mut self,
+        member: &Member,
+        admitted: &Admitted,
+        variables: &BTreeMap<String, String>,
+    ) -> Result<(), Failure> {
+        let Member { args, job, shape } = member;
         let here = find::working_directory()?;
         let directory = args
             .directory
             .as_ref()
             .map_or(here.clone(), |dir| Path::new(&here).join(dir).to_string_lossy().into_owned());
         let export = args.export.as_ref().or(job.variables.get("SLURM_EXPORT_ENV"));
+        let mut commands = Vec::new();
+        if args.is_multi_program {
+            version::require(job.layout.root(), SCHEDULER_6, "--multi-prog")?;
+            commands = programs::read(&args.words, shape.need.tasks)?;
+        }
         let start = Start {
-            words: args.words.clone(),
+            words: if args.is_multi_program { Vec::new() } else { args.words.clone() },
             no_shell: true,
-            environment: environment(export.map_or("ALL", String::as_str), exported())?,
+            environment: environment(export.map_or("ALL", String::as_str), job.in_component(exported()))?,
             directory: Some(directory.clone()),
             terminal: args.has_terminal.then(Size::own),
             step: None,
         };
-        let appends = args
-            .appends
-            .unwrap_or(job.variables.get("SLURM_OPEN_MODE").is_some_and(|mode| mode.starts_with('a')));
-        let share =
-            |(part, ranks): (&Part, Vec<u32>)| HostRanks { name: job.hosts[part.host].0.clone(), ranks };
-        let used: Vec<HostRanks> =
-            admitted.parts.iter().zip(shape.ranks(&admitted.parts)).map(share).collect();
-        let mut common = variables(args, job, number, &used);
-        let (x11_hosts, screen) = x11(args)?.unzip();
-        common.extend(x11_hosts.clone().map(|hosts| (X11.to_owned(), hosts)));
-        let mpi = Plan {
-            name: format!("brickyard.{}.{number}", job.key),
-            job: job.id,
-            step: number,
-            protocols: if args.is_launcher { Protocols::None } else { args.mpi.unwrap_or(Protocols::Any) },
-            hosts: used,
-            own: 0,
-        };
         // Only a name with `%u` needs the user database, which may be slow.
-        let has_files = args.files.iter().any(Option::is_some);
-        let user = if has_files { files::users::me()?.name } else { String::new() };
-        let umask = crate::job::submit::umask();
-        let mut parts = Vec::new();
-        let mut tasks = BTreeMap::new();
-        for (node, (own, HostRanks { name: host, ranks })) in
-            admitted.parts.iter().zip(&mpi.hosts).enumerate()
-        {
-            let placement = Placement {
-                slots: shape.hosts[own.host].cpus,
-                cpus: shape.is_exact.then(|| own.cpus.clone()),
-                gpus: (shape.need.gpus != Gpus::All).then(|| own.gpus.clone()),
-                binding: shape.binding.clone(),
-            };
+        let user =
+            if args.files.iter().any(Option::is_some) { files::users::me()?.name } else { String::new() };
+        let first_rank: usize = self.mpi.hosts[..self.parts.len()].iter().map(|host| host.ranks.len()).sum();
+        for own in &admitted.parts {
+            let node = self.parts.len();
+            let host = &job.hosts[own.host].0;
+            let ranks = &self.mpi.hosts[node].ranks;
             let mut part = ha::stream::Step {
-                variables: common.clone(),
-                umask,
-                appends,
+                variables: variables.clone(),
+                umask: crate::job::submit::umask(),
+                appends: self.appends,
                 tasks: Vec::new(),
-                placement: Some(host::encode(&placement)),
+                placement: Some(host::encode(&placement(member, own))),
                 memory_bytes: shape.memory_limit(own),
                 reports_usage: true,
-                mpi: Some(Box::new(Plan { own: node, ..mpi.clone() })),
-                forwards_x11: x11_hosts.as_deref().is_some_and(|hosts| match hosts {
+                mpi: Some(Box::new(Plan { own: node, ..self.mpi.clone() })),
+                forwards_x11: variables.get(X11).is_some_and(|hosts| match hosts.as_str() {
                     "all" => true,
-                    "last" => node + 1 == mpi.hosts.len(),
+                    "last" => node + 1 == self.mpi.hosts.len(),
                     _ => node == 0,
                 }),
             };
@@ -182,15 +263,14 @@ impl Step {
                 ("SLURM_GTIDS", Vec::from_iter(ranks.iter().map(u32::to_string)).join(",")),
             ]));
             for (place, rank) in ranks.iter().copied().enumerate() {
-                let (step, name) = (Some(number), &job.name);
                 let names = FileNames {
                     job: job.key.job,
                     id: job.id,
                     task: job.task,
-                    name,
+                    name: &job.name,
                     user: &user,
                     host,
-                    step,
+                    step: Some(self.number),
                     node: node as u32,
                     rank,
                 };
@@ -204,15 +284,14 @@ impl Step {
                     files: routes
                         .clone()
                         .map(|route| if let Route::OnHost(path) = route { Some(path) } else { None }),
+                    words: commands.get(rank as usize - first_rank).cloned().unwrap_or_default(),
                     ..Task::default()
                 });
-                tasks.insert(rank, (node, routes));
+                self.tasks[rank as usize] = (node, routes);
             }
-            parts.push((host.clone(), Start { step: Some(part), ..start.clone() }));
+            self.parts.push((host.clone(), Start { step: Some(part), ..start.clone() }));
         }
-        let limits_memory = shape.need.memory != Memory::Shared;
-        let tasks = tasks.into_values().collect();
-        Ok(Step { number, parts, tasks, appends, mpi, screen, limits_memory })
+        Ok(())
     }
 
     pub fn hosts(&self) -> impl Iterator<Item = &str> {
@@ -221,13 +300,20 @@ impl Step {
 }
 
 /// The variables that all tasks have alike. They include some of the job's, because Snakemake removes those.
-fn variables(args: &Args, job: &Job, number: u32, used: &[HostRanks]) -> BTreeMap<String, String> {
+fn variables(
+    Member { args, job, shape }: &Member,
+    number: u32,
+    used: &[HostRanks],
+) -> BTreeMap<String, String> {
     let number = if args.is_interactive { INTERACTIVE_STEP } else { number };
     let each: Vec<usize> = used.iter().map(|host| host.ranks.len()).collect();
     let (tasks, nodes) = (each.iter().sum::<usize>().to_string(), used.len().to_string());
     let mut all = named([
-        ("SLURM_JOB_NODELIST", host_list::compress(job.hosts.iter().map(|(host, _)| host.as_str()))),
-        ("SLURM_JOB_NUM_NODES", job.hosts.len().to_string()),
+        (
+            "SLURM_JOB_NODELIST",
+            host_list::compress(job.hosts[job.own.clone()].iter().map(|(host, _)| host.as_str())),
+        ),
+        ("SLURM_JOB_NUM_NODES", job.own.len().to_string()),
         ("SLURM_STEP_ID", number.to_string()),
         ("SLURM_STEPID", number.to_string()),
         ("SLURM_STEP_NODELIST", host_list::compress(used.iter().map(|host| host.name.as_str()))),
@@ -244,7 +330,23 @@ fn variables(args: &Args, job: &Job, number: u32, used: &[HostRanks]) -> BTreeMa
             ("SLURM_TASKS_PER_NODE", counts(&each)),
         ]));
     }
-    all.extend(args.cpus_per_task.map(|cpus| ("SLURM_CPUS_PER_TASK".to_owned(), cpus.to_string())));
+    let order = if shape.need.tasks as usize <= shape.need.nodes { "cyclic" } else { "block" };
+    let optional = [
+        ("SLURM_CPUS_PER_TASK", args.cpus_per_task.map(|cpus| cpus.to_string())),
+        ("SLURM_NTASKS_PER_NODE", shape.tasks_per_node.map(|tasks| tasks.to_string())),
+        ("SLURM_JOB_NAME", args.name.clone()),
+        ("SLURM_LABELIO", args.has_labels.then(|| "1".into())),
+        ("SLURM_OVERCOMMIT", args.overcommits.then(|| "1".into())),
+        // The steps of an interactive shell are the job's, and keep its order.
+        (
+            "SLURM_DISTRIBUTION",
+            args.distribution
+                .clone()
+                .or(job.variables.get("SLURM_DISTRIBUTION").cloned())
+                .or((!args.is_interactive).then(|| order.into())),
+        ),
+    ];
+    all.extend(optional.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))));
     all
 }
 
@@ -253,6 +355,7 @@ fn variables(args: &Args, job: &Job, number: u32, used: &[HostRanks]) -> BTreeMa
 mod tests {
     use super::super::args::tests::read;
     use super::super::job::tests::job;
+    use super::super::layout::Shape;
     use super::*;
 
     /// Step 3 with the ranks 0 and 1 on the first host, and 2 on the third.
@@ -260,7 +363,8 @@ mod tests {
         let args = read(&format!("-D /d -n3 -x n2 {options} true")).unwrap();
         let job = job(&[2, 2, 2], &[]);
         let shape = Shape::new(&args, &job).unwrap();
-        Step::new(&args, &job, &shape, &Admitted { number: 3, parts: shape.when_idle.clone() }).unwrap()
+        let admitted = Admitted { number: 3, parts: shape.when_idle.clone() };
+        Step::new(&[(&Member { args, job, shape }, &admitted)]).unwrap()
     }
 
     #[test]

@@ -28,26 +28,45 @@ use values::TASK_SUFFIX;
 /// The options of which a job has at most one.
 pub(crate) const MEMORY: [&str; 3] = ["mem", "mem-per-cpu", "mem-per-gpu"];
 /// The options that cannot change a job's result. In a job of Slurm's commands, [`for_job`] gives some an effect.
-const WITHOUT_EFFECT: [&str; 13] = [
-    "acctg-freq",
+const WITHOUT_EFFECT: [&str; 11] = [
     "cpu-bind",
     "distribution",
     "get-user-env",
     "gpu-bind",
     "mem-bind",
     "oversubscribe",
-    "profile",
     "quiet",
     "spread-job",
     "time-min",
     "verbose",
     "wait-all-nodes",
 ];
+/// Wishes about the hardware and about measurements. They give a warning in a job and in a step.
+pub(crate) const HINTS: [&str; 13] = [
+    "acctg-freq",
+    "contiguous",
+    "core-spec",
+    "cpu-freq",
+    "delay-boot",
+    "gpu-freq",
+    "mcs-label",
+    "network",
+    "power",
+    "profile",
+    "propagate",
+    "switches",
+    "thread-spec",
+];
 /// The options that a job keeps as they were written, for its variables, its steps and the listings.
-const KEPT: [&str; 20] = [
+const KEPT: [&str; 25] = [
     "cpu-bind",
     "cpus-per-gpu",
+    "cpus-per-task",
     "distribution",
+    "exclusive",
+    "nodes",
+    "ntasks",
+    "ntasks-per-node",
     "gpu-bind",
     "gpus",
     "gpus-per-node",
@@ -88,6 +107,9 @@ impl Translator for SlurmScript {
         words: &mut dyn Iterator<Item = String>,
         o: &mut Options,
     ) -> Result<(), String> {
+        if word == "hetjob" {
+            return Err("a heterogeneous job needs sbatch".into());
+        }
         let (released, later) = OPTIONS.split_at(table::RELEASED);
         let given = getopt::read(&[released, later], word, words).map_err(|mistake| match mistake {
             Mistake::Unknown(option) | Mistake::Ambiguous(option, _) => {
@@ -158,7 +180,9 @@ impl SlurmScript {
             "reservation" => o.reservation = Some(Some(value)),
             "clusters" | "cluster" => o.clusters = Some(value),
             "priority" => return Err(format!("{}: --nice changes the order of jobs", wrong())),
-            _ if WITHOUT_EFFECT.contains(&name) => o.warnings.push(format!("{option} has no effect")),
+            _ if WITHOUT_EFFECT.contains(&name) || HINTS.contains(&name) => {
+                o.warnings.push(format!("{option} has no effect"))
+            }
             _ => self.shape.set(name, &value, o)?.then_some(()).ok_or_else(wrong)?,
         }
         Ok(())
@@ -187,6 +211,7 @@ impl SlurmScript {
             _ => None,
         };
         let is_null = ["input", "output", "error"].contains(&name) && value.eq_ignore_ascii_case("none");
+        let name = if name == "tasks-per-node" { "ntasks-per-node" } else { name };
         let value = match name {
             _ if is_null => "/dev/null".to_owned(),
             "nodefile" => values::node_file(&value),
@@ -201,7 +226,7 @@ impl SlurmScript {
             "input" => o.stdin = Some(value),
             "output" => o.stdout = Some(value),
             "error" => o.stderr = Some(value),
-            "comment" | "wckey" | "quiet" | "mem-bind" => {}
+            "comment" | "wckey" | "quiet" | "mem-bind" | "verbose" => {}
             "x11" if value.is_empty() => _ = job.options.insert(name.to_owned(), "all".into()),
             "x11" => {}
             "cpu-bind" | "gpu-bind" if is_binding(name, &value) => {}
@@ -231,6 +256,11 @@ impl SlurmScript {
             "export" => {
                 self.export(&value, o)?;
                 self.slurm.has_login_environment |= self.exports_some && !value.eq_ignore_ascii_case("NIL");
+                o.variables.extend(
+                    value
+                        .eq_ignore_ascii_case("NONE")
+                        .then(|| ("SLURM_GET_USER_ENV".to_owned(), Some("1".into()))),
+                );
                 // It tells `srun` what to pass on.
                 o.variables.extend(self.exports_some.then(|| ("SLURM_EXPORT_ENV".to_owned(), Some(value))));
             }
@@ -328,4 +358,27 @@ pub(crate) fn for_job(given: &[Given], name: &str) -> Result<Options, Refused> {
     o.join = Some(o.stderr.is_none());
     o.rerun.get_or_insert(true);
     Ok(o)
+}
+
+/// The options from which [`for_job`] makes the same nodes, tasks, CPUs and GPUs again.
+pub(crate) fn shape_of(job: &SlurmJob) -> Vec<Given> {
+    let counts = [
+        ("nodes", job.nodes),
+        ("ntasks", job.tasks),
+        ("ntasks-per-node", job.tasks_per_node),
+        ("cpus-per-task", job.cpus_per_task),
+    ];
+    // A job of an older release has only these, and they may follow from its options for GPUs.
+    let is_derived = job.options.keys().any(|name| name.contains("gpu"));
+    let counts = counts
+        .into_iter()
+        .filter_map(|(name, count)| Some((name, count.filter(|_| !is_derived)?.to_string())));
+    let texts = [
+        ("constraint", &job.features),
+        ("gres", &job.gres),
+        ("nodelist", &job.nodelist),
+        ("exclude", &job.exclude),
+    ];
+    let kept = OPTIONS.iter().filter_map(|(name, ..)| Some((*name, job.options.get(*name)?.clone())));
+    counts.chain(texts.map(|(name, text)| (name, text.clone()))).chain(kept).collect()
 }

@@ -161,8 +161,6 @@ pub(super) struct Shape {
     wants_fewest_nodes: bool,
     /// `--no-kill`.
     pub outlives_hosts: bool,
-    /// The option that takes whole nodes although it asks for less.
-    widened: Option<String>,
     is_exclusive: bool,
 }
 
@@ -183,15 +181,14 @@ impl Shape {
             "cpus-per-task" => self.counts.cpus_per_task = number()?,
             "mincpus" => self.counts.min_cpus = count(&option, value)?,
             "overcommit" => self.counts.overcommits = true,
-            // All memory of the node.
-            "mem" if size()? == 0 => self.widened = Some("--mem=0".into()),
+            // 0 means all memory of the node.
             "mem" => o.hard.push(ResourceRequest::per_host("h_vmem", size()?)),
             "mem-per-cpu" => o.hard.push(ResourceRequest::new("h_vmem", size()?)),
             "tmp" => o.tmp_bytes = Some(size()?),
             "exclusive" => match value.to_ascii_lowercase().as_str() {
                 "" | "exclusive" => self.is_exclusive = true,
-                "user" | "mcs" => self.widened = Some(format!("{option}={value}")),
-                "oversubscribe" => o.warnings.push(format!("{option}={value} has no effect")),
+                "user" => o.excludes_other_users = true,
+                "mcs" | "oversubscribe" => o.warnings.push(format!("{option}={value} has no effect")),
                 _ => return Err(format!("{option}={value} cannot be honoured")),
             },
             "constraint" if !value.contains(['|', '[', '*', '(']) => o.hard.extend(features(&['&', ','])),
@@ -209,10 +206,14 @@ impl Shape {
     }
 
     /// Applies `--nodelist` and `--ntasks` to the range of `--nodes`.
-    fn limit_nodes(&mut self, o: &mut Options) -> Result<(), String> {
+    fn limit_nodes(&mut self, o: &mut Options) {
         let listed = u32::try_from(self.hosts.len()).unwrap_or(u32::MAX);
-        let of_list = (listed > 1).then_some(HostCount { min: listed, max: listed });
-        let Some(mut range) = self.counts.nodes.or(of_list) else { return Ok(()) };
+        let most = if self.counts.tasks.is_some() { SLOTS_MAX } else { listed };
+        let of_list = (listed > 1).then_some(HostCount { min: listed, max: most });
+        let Some(mut range) = self.counts.nodes.or(of_list) else { return };
+        if (range.min..=range.max).contains(&listed) {
+            range.min = listed;
+        }
         if let Some(tasks) = self.counts.tasks.filter(|tasks| *tasks < range.min) {
             o.warnings.push(format!(
                 "can't run {tasks} processes on {} nodes, setting nnodes to {tasks}",
@@ -220,27 +221,20 @@ impl Shape {
             ));
             range = HostCount { min: tasks, max: tasks };
         }
-        if (1..range.min).contains(&listed) {
-            let nodes = range.min;
-            return Err(format!(
-                "--nodelist with fewer hosts than --nodes={nodes} cannot be honoured: name all of them"
-            ));
-        }
-        if listed > 0 {
-            range.max = range.max.min(listed);
-        }
         self.counts.nodes = Some(range);
-        Ok(())
     }
 
-    /// The requests for whole hosts, and for certain ones.
-    fn request_hosts(&self, o: &mut Options) {
-        if self.is_exclusive || self.widened.is_some() {
+    /// The requests for whole hosts, and for certain ones. A job that may have more hosts than its list gets all of the list.
+    /// Any other job gets its hosts from the list.
+    fn request_hosts(&self, nodes: Option<HostCount>, o: &mut Options) {
+        if self.is_exclusive {
             o.hard.push(ResourceRequest::new("excl", true));
         }
-        let widened = self.widened.iter().filter(|_| !self.is_exclusive);
-        o.warnings.extend(widened.map(|option| format!("{option} takes whole nodes, as --exclusive does")));
-        let wanted = (!self.hosts.is_empty()).then(|| format!("({})", self.hosts.join("|")));
+        let may_have_more = o.parallel.as_ref().is_some_and(|pe| pe.name != ParallelEnvironment::ONE_HOST)
+            && nodes.is_none_or(|range| range.max as usize > self.hosts.len());
+        o.required_hosts = Some(self.hosts.clone()).filter(|hosts| may_have_more && !hosts.is_empty());
+        let wanted =
+            (!self.hosts.is_empty() && !may_have_more).then(|| format!("({})", self.hosts.join("|")));
         let hosts: Vec<String> =
             wanted.into_iter().chain(self.excluded.iter().map(|host| format!("!{host}"))).collect();
         o.hard.extend((!hosts.is_empty()).then(|| ResourceRequest::new("hostname", hosts.join("&"))));
@@ -248,7 +242,8 @@ impl Shape {
 
     pub fn finish(&mut self, slurm: &mut Slurm, o: &mut Options) -> Result<(), Refused> {
         let refused = |text| Refused { option: "", text };
-        self.limit_nodes(o).map_err(refused)?;
+        let has_nodes = self.counts.nodes.is_some();
+        self.limit_nodes(o);
         let mut cores = self.cores.finish(o);
         let mut counts = Counts {
             sockets: cores.sockets_per_host,
@@ -281,13 +276,13 @@ impl Shape {
         slurm.cpus_per_task = counts.cpus_per_task;
         o.parallel = Some(layout.parallel).filter(|parallel| parallel.max > 1);
         // Without `--nodes`, a job takes as few hosts as it needs.
-        let is_open = |range: &HostCount| self.counts.nodes.is_none() && range.min < range.max;
+        let is_open = |range: &HostCount| !has_nodes && range.min < range.max;
         o.hosts = layout
             .hosts
             .map(|range| if is_open(&range) { HostCount { max: SLOTS_MAX, ..range } } else { range });
         o.gpus = gpus;
         o.cores = Some(cores).filter(|cores| !is_default(cores));
-        self.request_hosts(o);
+        self.request_hosts(counts.nodes, o);
         Ok(())
     }
 }

@@ -104,4 +104,6 @@ pub(crate) const OPTIONS: &[Known] = &[
     ("propagate", None, Takes::Optional),
     ("reboot", None, Takes::Nothing),
     ("spread-job", None, Takes::Nothing),
+    ("delay-boot", None, Takes::Value),
+    ("power", None, Takes::Value),
 ];

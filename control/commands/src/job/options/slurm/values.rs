@@ -88,19 +88,18 @@ pub(super) fn path(value: &str) -> Result<String, String> {
 /// The letters of `-m` for `--mail-type`.
 pub(crate) fn mail_occasions(value: &str, warnings: &mut Vec<String>) -> Result<String, String> {
     let kinds = list(&value.to_ascii_uppercase());
-    if kinds.iter().any(|kind| kind == "TIME_LIMIT")
-        && !kinds.iter().any(|kind| ["FAIL", "END", "ALL"].contains(&kind.as_str()))
-    {
-        warnings.push("--mail-type=TIME_LIMIT also sends mail about other failures".into());
-    }
     let letters = |kind: &String| match kind.as_str() {
         "NONE" | "ARRAY_TASKS" => Ok(""),
         "BEGIN" => Ok("b"),
         "END" => Ok("e"),
-        "FAIL" | "TIME_LIMIT" => Ok("f"),
+        "FAIL" => Ok("f"),
+        "TIME_LIMIT" => Ok("t"),
+        "TIME_LIMIT_50" => Ok("5"),
+        "TIME_LIMIT_80" => Ok("8"),
+        "TIME_LIMIT_90" => Ok("9"),
         "REQUEUE" => Ok("a"),
         "ALL" => Ok("bea"),
-        "INVALID_DEPEND" | "STAGE_OUT" | "TIME_LIMIT_50" | "TIME_LIMIT_80" | "TIME_LIMIT_90" => {
+        "INVALID_DEPEND" | "STAGE_OUT" => {
             warnings.push(format!("--mail-type={kind} has no effect"));
             Ok("")
         }

@@ -24,9 +24,10 @@ use plan::admission::is_named;
 use plan::config::queues::QueueConfig;
 use plan::config::resources::LIMIT_MEMORY;
 use plan::planner::{self, Groups, World};
-use plan::slurm::{SlurmJob, State};
+use plan::slurm::{SlurmJob, State as End};
 use plan::{Job, JobId, NewJob, Ranges, Request, Run, Share, TaskId, Verdict};
 use queue::accounting::Wanted;
+use queue::listing::{self, State, Task};
 use queue::view::{Hosts, View};
 
 use super::forms::Units;
@@ -41,7 +42,7 @@ pub(crate) use stage::{Stage, state_codes};
 /// The options of a job of `qsub`.
 static NO_OPTIONS: LazyLock<SlurmJob> = LazyLock::new(SlurmJob::default);
 /// The planner's priorities are fractions, and Slurm's are whole numbers.
-const PRIORITY_SCALE: f64 = 1e6;
+pub(crate) const PRIORITY_SCALE: f64 = 1e6;
 /// The reason of a task that nothing holds, until [`Listing::forecast`] has given the true one.
 const PRIORITY: &str = "Priority";
 const NO_REASON: &str = "None";
@@ -124,19 +125,18 @@ impl Listing {
 
     fn add_live_rows<'a>(&'a self, jobs: &Selection, rows: &mut Vec<JobRow<'a>>) {
         let view = &self.view;
-        let ranks = match view.settings.policy.has_tickets() {
-            true => planner::ranks(view.world(&Hosts::new(), &Groups::new())),
-            false => BTreeMap::new(),
-        };
+        let ranks = planner::ranks(view.world(&Hosts::new(), &Groups::new()));
         let priority_of = |new: &NewJob| {
             ranks.get(&new.id).map_or_else(|| self.plain_priority(new.priority), |rank| scaled(rank.priority))
         };
+        let now_ms = now_ms();
         rows.reserve(if jobs.count == 0 { view.queue.jobs.len() } else { 0 });
         for job in view.queue.jobs.values().filter(|job| jobs.has(job.new.id)) {
             let blank =
                 JobRow { job: Some(job), priority: priority_of(&job.new), ..JobRow::of_job(self, &job.new) };
-            rows.extend(job.runs.iter().map(|(task, run)| blank.clone().running(*task, run)));
-            blank.add_waiting(job, rows);
+            listing::tasks_of(&view.queue, job, now_ms)
+                .iter()
+                .for_each(|task| blank.add_tasks(job, task, rows));
         }
     }
 
@@ -171,7 +171,8 @@ impl Listing {
             if !tasks.is_empty() && job.ended_ms / 1000 >= since_s {
                 let row = JobRow::of_job(self, &job.new);
                 rows.push(JobRow {
-                    stage: Stage::Ended(State::Cancelled),
+                    state: State::Ended(End::Cancelled),
+                    stage: Stage::Ended(End::Cancelled),
                     ended_s: Some(job.ended_ms / 1000),
                     is_group: tasks.len() > 1,
                     tasks: job.new.array.map(|_| tasks),
@@ -227,13 +228,12 @@ impl<'a> JobRow<'a> {
     fn of_job(listing: &'a Listing, new: &'a NewJob) -> JobRow<'a> {
         let (request, options) = (&*new.request, new.slurm.as_deref().unwrap_or(&NO_OPTIONS));
         let prospect = listing.prospect(new);
-        let nodes = options.nodes.unwrap_or_else(|| request.least_hosts()).max(1);
-        let memory = LIMIT_MEMORY.into_iter().find_map(|name| Some((request.amount(name)?, name)));
         JobRow {
             listing,
             id: new.id,
             tasks: None,
             is_group: false,
+            state: State::Waiting,
             stage: Stage::Pending,
             reason: NO_REASON,
             name: new.full_name(),
@@ -242,10 +242,10 @@ impl<'a> JobRow<'a> {
             account: new.slurm_account(),
             partition: prospect.partition.clone(),
             hosts: Vec::new(),
-            cpus: request.slots().0,
-            nodes,
-            gpus: request.least_gpus().max(request.least_gpus_per_host().saturating_mul(nodes.into())),
-            memory: memory.map(|(bytes, name)| (bytes, request.per_host.contains(name))),
+            cpus: 0,
+            nodes: 0,
+            gpus: 0,
+            memory: None,
             time_limit_s: prospect.time_limit_s,
             priority: listing.plain_priority(new.priority),
             nice: -new.priority,
@@ -261,115 +261,129 @@ impl<'a> JobRow<'a> {
             job: None,
             run: None,
             entry: None,
+            request: None,
+            shares: &[],
+            component: None,
+        }
+        .asking(request)
+    }
+
+    /// The same job with some of its tasks. A task that has run before gets a row of its own.
+    fn add_tasks(&self, job: &Job, task: &Task<'a>, rows: &mut Vec<JobRow<'a>>) {
+        let numbered = |places: &Ranges| JobRow {
+            tasks: job.new.array.map(|array| array.numbers(places)),
+            state: task.state,
+            ..self.clone()
+        };
+        let is_incoming = self.listing.view.incoming.contains(&job.new.id);
+        let waiting = |places: &Ranges, restarts: u32| JobRow {
+            is_group: restarts == 0,
+            reason: match task.state {
+                State::Blocked(blocker) => blocker.reason(),
+                _ if is_incoming => NO_REASON,
+                _ => PRIORITY,
+            },
+            restarts,
+            priority: if task.state.is_held() { 0 } else { self.priority },
+            ..numbered(places)
+        };
+        match task.run {
+            Some(run) => rows.push(numbered(&task.places).running(run)),
+            None if !task.is_restarted => rows.push(waiting(&task.places, 0)),
+            None => rows.extend(task.places.iter().map(|place| {
+                let count = |counts: &BTreeMap<TaskId, u32>| {
+                    counts.get(&job.new.tasks().task(place)).copied().unwrap_or(0)
+                };
+                waiting(&Ranges::from_iter([place]), count(&job.attempts).saturating_sub(count(&job.returns)))
+            })),
         }
     }
 
-    fn running(self, task: TaskId, run: &'a Run) -> JobRow<'a> {
-        let stage = if run.deleting || run.evicting || !run.ended_on.is_empty() {
-            Stage::Completing
-        } else if run.suspension_asked || run.suspension.is_some() {
-            Stage::Suspended
-        } else {
-            Stage::Running
-        };
-        let shares = &run.allocation.shares;
+    fn running(self, run: &'a Run) -> JobRow<'a> {
         JobRow {
-            tasks: self.new.and_then(|new| new.array).map(|_| Ranges::from_iter([task.0])),
-            stage,
+            stage: match self.state {
+                State::Suspended => Stage::Suspended,
+                State::Ending => Stage::Completing,
+                State::HostDown if run.deleting => Stage::Completing,
+                _ => Stage::Running,
+            },
             partition: self.listing.view.settings.queue_name(run.allocation.queue()).to_owned(),
-            hosts: shares.iter().map(|share| share.host.as_str()).collect(),
-            cpus: run.allocation.slots(),
-            nodes: shares.len() as u32,
-            gpus: shares.iter().map(Share::gpu_count).sum(),
             time_limit_s: run.allocation.duration_s,
             restarts: run.restarts(),
             started_s: Some(run.since_ms / 1000),
             run: Some(run),
+            ..self.with_shares(&run.allocation.shares)
+        }
+    }
+
+    fn with_shares(&self, shares: &'a [Share]) -> JobRow<'a> {
+        JobRow {
+            hosts: shares.iter().map(|share| share.host.as_str()).collect(),
+            cpus: shares.iter().map(Share::cpu_count).sum(),
+            nodes: shares.len() as u32,
+            gpus: shares.iter().map(Share::gpu_count).sum(),
+            shares,
+            ..self.clone()
+        }
+    }
+
+    /// The same with what a request asks for.
+    fn asking(self, request: &'a Request) -> JobRow<'a> {
+        let nodes = self.options.nodes.unwrap_or_else(|| request.least_hosts()).max(1);
+        let memory = LIMIT_MEMORY.into_iter().find_map(|name| Some((request.amount(name)?, name)));
+        JobRow {
+            cpus: request.slots().0,
+            nodes,
+            gpus: request.least_gpus().max(request.least_gpus_per_host().saturating_mul(nodes.into())),
+            memory: memory.map(|(bytes, name)| (bytes, request.per_host.contains(name))),
+            request: Some(request),
             ..self
         }
     }
 
-    /// Why the tasks that nothing holds do not start.
-    fn reason_when_free(&self, job: &Job) -> &'static str {
-        let (view, new) = (&self.listing.view, &job.new);
-        if new.waits.until_ms.is_some_and(|until_ms| until_ms / 1000 > self.listing.now_s) {
-            "BeginTime"
-        } else if new.task_limit > 0 && job.runs.len() >= new.task_limit as usize {
-            "JobArrayTaskLimit"
-        } else if view.incoming.contains(&new.id) {
-            NO_REASON
-        } else {
-            PRIORITY
+    /// A row for each component of a heterogeneous job.
+    pub fn each_component(self) -> Vec<JobRow<'a>> {
+        if self.options.components.is_empty() {
+            return vec![self];
         }
-    }
-
-    /// The places of the waiting tasks by their reasons.
-    fn reasons(&self, job: &Job) -> Vec<(&'static str, Ranges)> {
-        let (queue, new) = (&self.listing.view.queue, &job.new);
-        if new.is_held() {
-            return vec![(if new.system_hold { "JobHeldAdmin" } else { "JobHeldUser" }, job.waiting.clone())];
-        }
-        let free = queue.unblocked(job);
-        if free == job.waiting {
-            return vec![(self.reason_when_free(job), free)];
-        }
-        let mut left = job.waiting.clone();
-        let causes = [
-            (self.reason_when_free(job), free),
-            ("JobHeldUser", job.held.clone()),
-            ("DependencyNeverSatisfied", queue.standing(job).barred),
-            ("Dependency", job.waiting.clone()),
-        ];
-        let each = causes.map(|(reason, mut places)| {
-            places.intersect(&left);
-            left.subtract(&places);
-            (reason, places)
-        });
-        each.into()
-    }
-
-    fn add_waiting(&self, job: &Job, rows: &mut Vec<JobRow<'a>>) {
-        let (array, range) = (job.new.array, job.new.tasks());
-        let row = |reason: &'static str, places: &Ranges, restarts: u32| JobRow {
-            tasks: array.map(|array| array.numbers(places)),
-            is_group: restarts == 0,
-            reason,
-            restarts,
-            priority: if reason.starts_with("JobHeld") { 0 } else { self.priority },
-            ..self.clone()
+        let granted = self
+            .run
+            .map(|run| &run.allocation.components)
+            .or(self.details().map(|details| &details.components));
+        let component = |(number, options): (usize, &'a SlurmJob)| {
+            let mut row = JobRow { component: Some(number), options, ..self.clone() };
+            if number > 0 {
+                row.name = &options.name;
+                row.memory = None;
+            }
+            if let Some(request) = self.request.and_then(|request| request.each_component().nth(number)) {
+                row = row.asking(request);
+            }
+            match granted.and_then(|all| all.get(number)) {
+                Some(shares) => row.with_shares(shares),
+                None => row,
+            }
         };
-        let errors = job.errors.keys().filter_map(|task| range.index(*task)).collect();
-        for (reason, mut places) in self.reasons(job).into_iter().chain([("ErrorState", errors)]) {
-            // A task that has run before is shown on its own.
-            for task in job.restarted() {
-                if let Some(place) = range.index(task).filter(|place| places.remove(*place)) {
-                    let count = |counts: &BTreeMap<TaskId, u32>| counts.get(&task).copied().unwrap_or(0);
-                    let restarts = count(&job.attempts).saturating_sub(count(&job.returns));
-                    rows.push(row(reason, &Ranges::from_iter([place]), restarts));
-                }
-            }
-            if !places.is_empty() {
-                rows.push(row(reason, &places, 0));
-            }
-        }
+        self.options.each_component().enumerate().map(component).collect()
     }
 
     pub fn of_entry(listing: &'a Listing, entry: &'a Entry, tasks: Ranges) -> JobRow<'a> {
         let details = entry.slurm.as_ref();
         let options = details.map_or(&*NO_OPTIONS, |details| &details.job);
         let reason = match entry.state {
-            State::Failed if entry.signal != 0 || entry.started_s.is_none() => "JobLaunchFailure",
-            State::Failed => "NonZeroExitCode",
-            State::Timeout => "TimeLimit",
-            State::OutOfMemory => "OutOfMemory",
-            State::NodeFail => "NodeDown",
-            State::Completed | State::Cancelled | State::Requeued | State::Preempted => NO_REASON,
+            End::Failed if entry.signal != 0 || entry.started_s.is_none() => "JobLaunchFailure",
+            End::Failed => "NonZeroExitCode",
+            End::Timeout => "TimeLimit",
+            End::OutOfMemory => "OutOfMemory",
+            End::NodeFail => "NodeDown",
+            End::Completed | End::Cancelled | End::Requeued | End::Preempted => NO_REASON,
         };
         JobRow {
             listing,
             id: entry.job,
             is_group: tasks.len() > 1,
             tasks: entry.tasks.as_ref().map(|_| tasks),
+            state: State::Ended(entry.state),
             stage: Stage::Ended(entry.state),
             reason,
             name: &entry.name,
@@ -403,6 +417,9 @@ impl<'a> JobRow<'a> {
             job: None,
             run: None,
             entry: Some(entry),
+            request: None,
+            shares: &[],
+            component: None,
         }
     }
 }
@@ -496,7 +513,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let lines = vec![line(1, 3), line(2, 3), line(3, 0), line(1, 0)];
         let view = view_of(dir.path(), Bench::with_hosts(&[], &[("n", 1)]), lines);
-        let has_failed = |row: &JobRow<'_>| row.stage == Stage::Ended(State::Failed);
+        let has_failed = |row: &JobRow<'_>| row.stage == Stage::Ended(End::Failed);
         let listing =
             Listing::selecting(view, Some(&Wanted::default()), Units::default(), has_failed).unwrap();
         let rows = listing.rows(&Selection::default(), false);

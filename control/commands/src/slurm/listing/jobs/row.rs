@@ -6,9 +6,9 @@ use files::host_list;
 use files::names::HostNames;
 use plan::accounting::{Details, Entry};
 use plan::config::qos::NORMAL;
-use plan::config::resources::Value;
+
 use plan::slurm::{SlurmJob, State};
-use plan::{Job, JobId, NewJob, Ranges, Run, TaskId};
+use plan::{Job, JobId, NewJob, Ranges, Request, Run, Share, TaskId};
 use queue::slurm::{FileNames, default_output, file_name};
 
 use super::{Listing, NO_OPTIONS, Stage, partitions};
@@ -23,6 +23,10 @@ pub(crate) struct JobRow<'a> {
     pub tasks: Option<Ranges>,
     /// Its tasks are written in brackets.
     pub is_group: bool,
+    /// Its number in a heterogeneous job.
+    pub component: Option<usize>,
+    pub state: queue::listing::State,
+    /// The state as Slurm has it.
     pub stage: Stage,
     pub reason: &'static str,
     pub name: &'a str,
@@ -53,6 +57,10 @@ pub(crate) struct JobRow<'a> {
     pub options: &'a SlurmJob,
     /// Set unless the row comes from the accounting.
     pub new: Option<&'a NewJob>,
+    /// The same, of its component.
+    pub request: Option<&'a Request>,
+    /// What it has on each host, if that is known.
+    pub shares: &'a [Share],
     /// Set until the task has ended.
     pub job: Option<&'a Job>,
     pub run: Option<&'a Run>,
@@ -78,12 +86,14 @@ impl<'a> JobRow<'a> {
         self.tasks.as_ref().map(|tasks| task_list(tasks, if self.is_group { self.task_limit } else { 0 }))
     }
 
-    /// `12`, `12_3` or `12_[1-9%2]`.
+    /// `12`, `12+1`, `12_3` or `12_[1-9%2]`.
     pub fn id_text(&self) -> String {
         match self.task_text() {
             Some(tasks) if self.is_group => format!("{}_[{tasks}]", self.id),
             Some(task) => format!("{}_{task}", self.id),
-            None => self.id.to_string(),
+            None => {
+                self.component.map_or_else(|| self.id.to_string(), |number| format!("{}+{number}", self.id))
+            }
         }
     }
 
@@ -163,8 +173,7 @@ impl<'a> JobRow<'a> {
 
     /// Since when it may start. `None` while a hold or another job keeps it.
     pub fn eligible_s(&self) -> Option<i64> {
-        let is_kept = ["JobHeld", "Dependency"].iter().any(|cause| self.reason.starts_with(cause));
-        (!is_kept).then(|| self.begin_s().unwrap_or(self.submitted_s))
+        (!self.state.is_kept()).then(|| self.begin_s().unwrap_or(self.submitted_s))
     }
 
     /// Its start, or the earliest that is known. A task that has ended without running starts at its end.
@@ -210,7 +219,9 @@ impl<'a> JobRow<'a> {
     }
 
     pub fn min_cpus_per_node(&self) -> u32 {
-        self.cpus_per_task().saturating_mul(self.options.tasks_per_node.unwrap_or(1))
+        let tasks = self.options.tasks_per_node.filter(|_| self.option("overcommit").is_none());
+        let least = self.option("mincpus").and_then(|count| count.parse().ok());
+        self.cpus_per_task().saturating_mul(tasks.unwrap_or(1)).max(least.unwrap_or(1))
     }
 
     pub fn is_batch(&self) -> bool {
@@ -226,9 +237,11 @@ impl<'a> JobRow<'a> {
     }
 
     pub fn sharing(&self) -> &'static str {
-        let is_exclusive =
-            self.new.is_some_and(|new| new.request.hard.get("excl") == Some(&Value::Flag(true)));
-        if is_exclusive { "NO" } else { "OK" }
+        match self.request {
+            Some(request) if request.is_exclusive() => "NO",
+            Some(request) if request.excludes_other_users => "USER",
+            _ => "OK",
+        }
     }
 
     /// Empty for a job of `qsub`, whose directory only its owner may read.

@@ -35,9 +35,15 @@ fn includes(wanted: Option<&Ranges>, row: &JobRow<'_>) -> bool {
 }
 
 impl Selection {
-    /// Reads the words of some lists.
+    /// Reads the words of some lists. A component, such as `12+1`, stands for its job.
     pub fn words(lists: &[&str]) -> Result<Vec<JobRef>, Failure> {
-        let read = |word| JobRef::parse(word).ok_or_else(|| Failure::new(format!("Invalid job id: {word}")));
+        let read = |word: &str| {
+            let whole = word.split_once('+').map(|(job, rest)| {
+                job.to_owned() + rest.trim_start_matches(|char: char| char.is_ascii_digit())
+            });
+            JobRef::parse(whole.as_deref().unwrap_or(word))
+                .ok_or_else(|| Failure::new(format!("Invalid job id: {word}")))
+        };
         lists.iter().flat_map(|list| JobRef::split(list)).map(read).collect()
     }
 
