@@ -37,7 +37,7 @@ lint() {
   shellcheck --external-sources --check-sourced --severity=warning dev .ci/run tools/run-test
   shellcheck guest/build-* guest/small/initrd/init guest/small/root/etc/{agent,boot,lease,acpi/*/*} control/scheduler/src/master/join.sh \
     guest/bare/{etc/boot,usr/bin/*} nodes/src/image/*.sh \
-    dist/{stage,check-symbols,rpm/build} dist/debian/{build,postinst,prerm,postrm} dist/systemd/brickyard-generator tests/package/* .cargo/rustc-wrapper \
+    dist/{stage,check-symbols,rpm/build} dist/debian/{build,postinst,prerm,postrm} dist/systemd/brickyard-generator tests/package/* tests/clients/with_torchx.sh .cargo/rustc-wrapper \
     tests/schedulers/{brickyard,grid-engine,sandbox,slurm,unpack,tables/*/prelude.sh,tables/*/*/*.sh}
   lint_dashboard
   cargo clippy --locked --workspace --all-targets -- -D warnings

@@ -7,8 +7,9 @@ The table of a scheduler is the directory `tables/SCHEDULER`, and the script `SC
     TOPIC.recorded  the real scheduler's answers, written by `record`
     TOPIC.differs   Brickyard's answers where they are others, written by `accept`
 
-The directory `tables/SCHEDULER/SHAPE` is a further table, for the cluster that the scripts make with that `SHAPE`. Its rows
-have both preludes. Root first runs its `setup.sh`, with the names of the rows' users.
+The directory `tables/SCHEDULER/SHAPE` is a further table, for the cluster that its file `nodes` describes. Its rows
+have both preludes. Root first runs its `setup.sh`, with the names of the rows' users. The rows of the tables `drawn-*`
+come from `draw.py`, and `deliberate.py` has their differences. With `--seed`, `record` and `check` use other such rows, and keep their answers in `target/drawn`.
 
 A row runs in the empty home directory of a user of its own, beside other rows. With `== NAME alone` no other row runs meanwhile.
 With `== NAME root` it runs as root and alone, after all others and in the order of the file.
@@ -21,15 +22,20 @@ answers of TOPIC.differs.
 import argparse
 import difflib
 import fnmatch
+import json
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
+
+from deliberate import pair
+from draw import draw, read_nodes
 
 HERE = Path(__file__).resolve().parent
 TABLES = HERE / "tables"
@@ -42,6 +48,10 @@ MODES = {"": 8, "alone": 1, "root": 1}
 SLOTS = 64
 """No row waits for the slots of another."""
 ROW_SECONDS = 180
+DRAWN = "drawn"
+DRAWN_ROWS = 167
+"""For each shape."""
+OBSERVE = "/usr/bin/python3 /run/observe.py"
 PASSED_ON = ("PATH", "SGE_ROOT", "SGE_CELL", "BRICKYARD_ROOT")
 MASKS = [
     (r"u\d{3}", "user"),
@@ -69,7 +79,8 @@ class Row:
 
 
 def tables_in(directory: Path) -> list[Path]:
-    return sorted(path.parent for path in directory.rglob("prelude.sh"))
+    marks = [*directory.rglob("prelude.sh"), *directory.rglob("nodes")]
+    return sorted({path.parent for path in marks})
 
 
 def sections(path: Path) -> dict[str, str]:
@@ -81,8 +92,20 @@ def sections(path: Path) -> dict[str, str]:
     return found
 
 
-def read_rows(table: Path) -> list[Row]:
+def drawn_rows(table: Path, seed: int, count: int) -> list[Row]:
+    if not table.name.startswith(DRAWN):
+        return []
+    nodes = read_nodes(table / "nodes")
+    names = [f"{table.name}-{seed}-{number}" for number in range(count)]
+    inputs = {name: json.dumps(asdict(draw(nodes, name))) for name in names}
     return [
+        Row(DRAWN, name, "alone", f"{OBSERVE} {shlex.quote(given)}")
+        for name, given in inputs.items()
+    ]
+
+
+def read_rows(table: Path) -> list[Row]:
+    return drawn_rows(table, 0, DRAWN_ROWS) + [
         Row(path.stem, title.split()[0], title.partition(" ")[2], script)
         for path in sorted(table.glob("*.rows"))
         for title, script in sections(path).items()
@@ -97,8 +120,8 @@ def read_answers(table: Path, suffix: str) -> dict[str, str]:
     }
 
 
-def write_answers(table: Path, suffix: str, answers: dict[str, str]) -> None:
-    rows = read_rows(table)
+def write_answers(table: Path, rows: list[Row], suffix: str, answers: dict[str, str]) -> None:
+    table.mkdir(parents=True, exist_ok=True)
     for topic in {row.topic for row in rows}:
         names = [row.name for row in rows if row.topic == topic and row.name in answers]
         (table / f"{topic}.{suffix}").write_text(
@@ -122,13 +145,15 @@ def add_users(count: int) -> list[str]:
         for uid, name in enumerate(names, FIRST_UID):
             users.write(f"{name}:x:{uid}:{uid}::/srv/{name}:/bin/bash\n")
             groups.write(f"{name}:x:{uid}:\n")
+        groups.write(f"team:x:7099:{','.join(names)}\n")
     return names
 
 
 def answer(row: Row, user: str, prelude: str, seconds: int) -> str:
     home = Path("/srv", user)
-    shutil.rmtree(home, ignore_errors=True)
-    home.mkdir()
+    if user == "root":
+        shutil.rmtree(home)
+    home.mkdir(exist_ok=True)
     shutil.chown(home, user, user)
     environment = {name: os.environ[name] for name in PASSED_ON if name in os.environ}
     environment |= {
@@ -162,20 +187,26 @@ def run_rows(table: Path, rows: list[Row], seconds: int) -> dict[str, str]:
     preludes = [directory / "prelude.sh" for directory in (table.parent, table)]
     prelude = "".join(path.read_text() for path in preludes if path.exists())
     # The users may not be able to reach the checkout.
-    shutil.copy(HERE / "outline.py", "/run")
+    for name in ("outline.py", "observe.py", "draw.py"):
+        shutil.copy(HERE / name, "/run")
     ordinary = [row for row in rows if row.mode != "root"]
-    users = dict(zip(ordinary, add_users(len(ordinary)), strict=True))
+    names = [row.name for row in ordinary]
+    users = dict(zip(names, add_users(len(names)), strict=True))
     if (table / "setup.sh").exists():
         subprocess.run(["bash", table / "setup.sh", *users.values()], check=True)
 
     def run(row: Row) -> tuple[str, str]:
-        start = f"mode={row.mode}\n{prelude}"
-        return row.name, answer(row, users.get(row, "root"), start, seconds)
+        start = "" if row.topic == DRAWN else f"mode={row.mode}\n{prelude}"
+        return row.name, answer(row, users.get(row.name, "root"), start, seconds)
 
     answers: dict[str, str] = {}
     for mode, at_once in MODES.items():
         with ThreadPoolExecutor(at_once) as pool:
             answers.update(pool.map(run, [row for row in rows if row.mode == mode]))
+    # Slurm's accounting lags, so it is asked last.
+    for row in rows:
+        if row.topic == DRAWN:
+            answers[row.name] += run(Row(DRAWN, row.name, row.mode, OBSERVE))[1]
     return answers
 
 
@@ -190,8 +221,8 @@ def listed_in_manual(scheduler: str) -> set[str]:
     return names
 
 
-def check(scheduler: str, table: Path, answers: dict[str, str]) -> list[str]:
-    recorded, accepted = read_answers(table, "recorded"), read_answers(table, "differs")
+def check_manual(scheduler: str, table: Path) -> list[str]:
+    accepted = read_answers(table, "differs")
     listed = listed_in_manual(scheduler)
     for other in set(tables_in(TABLES / scheduler)) - {table}:
         listed -= set(read_answers(other, "differs"))
@@ -203,11 +234,19 @@ def check(scheduler: str, table: Path, answers: dict[str, str]) -> list[str]:
         f"{name}: it differs, but the manual does not list it\n"
         for name in sorted(set(accepted) - listed)
     ]
-    faults += [
+    return faults + [
         f"{name}: there is no such row\n"
         for name in set(accepted) - {row.name for row in read_rows(table)}
     ]
+
+
+def check(scheduler: str, store: Path, answers: dict[str, str]) -> list[str]:
+    recorded = read_answers(store, "recorded")
+    accepted = read_answers(store, "differs")
+    faults = []
     for name, given in answers.items():
+        if name in recorded and name.startswith(DRAWN):
+            recorded[name], given = pair(recorded[name], given)
         if name not in recorded:
             faults.append(f"{name}: it has no recorded answer\n")
         elif accepted.get(name) == recorded[name]:
@@ -240,6 +279,8 @@ def main() -> None:
     parser.add_argument(
         "--seconds", type=int, default=ROW_SECONDS, help="the time limit of a row"
     )
+    parser.add_argument("--seed", type=int, help="other drawn rows, and no written ones")
+    parser.add_argument("--count", type=int, default=DRAWN_ROWS, help="with --seed")
     parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
     args = parser.parse_args()
     table = TABLES / args.table
@@ -251,9 +292,14 @@ def main() -> None:
         sys.exit(f"two rows of {scheduler} have the same name")
     if unknown := {row.mode for row in everything} - set(MODES):
         sys.exit(f"a row of {scheduler} has the unknown mode {unknown.pop()}")
+    store = table
+    known = read_rows(table)
+    if args.seed is not None:
+        store = HERE.parents[1] / "target" / DRAWN / f"{shape}-{args.seed}"
+        known = drawn_rows(table, args.seed, args.count)
     rows = [
         row
-        for row in read_rows(table)
+        for row in known
         if any(fnmatch.filter([row.name, row.topic], p) for p in args.patterns)
         and row.topic not in args.left_out
     ]
@@ -274,17 +320,18 @@ def main() -> None:
             environment,
         )
     answers = run_rows(table, rows, args.seconds)
-    recorded = read_answers(table, "recorded")
+    recorded = read_answers(store, "recorded")
     if args.action == "record":
-        write_answers(table, "recorded", recorded | answers)
+        write_answers(store, known, "recorded", recorded | answers)
     elif args.action == "accept":
-        ours = read_answers(table, "differs") | answers
+        ours = read_answers(store, "differs") | answers
         write_answers(
-            table,
+            store,
+            known,
             "differs",
             {name: text for name, text in ours.items() if text != recorded.get(name)},
         )
-    elif faults := check(scheduler, table, answers):
+    elif faults := check_manual(scheduler, table) + check(scheduler, store, answers):
         sys.exit("".join(faults) + f"{len(faults)} faults in {len(rows)} rows")
     print(f"{args.action}: {len(rows)} rows")
 

@@ -52,7 +52,7 @@ const OWN: &[Known] = &[
 /// The options that are refused, besides those that no job can have.
 const REFUSED: [&str; 4] = ["input", "output", "error", "export"];
 /// The job's variables that describe a process on its first host.
-const OF_A_TASK: [&str; 7] = [
+const OF_A_TASK: [&str; 8] = [
     "SLURM_PROCID",
     "SLURM_LOCALID",
     "SLURM_NODEID",
@@ -60,6 +60,7 @@ const OF_A_TASK: [&str; 7] = [
     "SLURM_TASK_PID",
     "SLURM_CPUS_ON_NODE",
     "SLURM_GPUS_ON_NODE",
+    "SLURM_JOB_GPUS",
 ];
 
 /// Runs `salloc` with the arguments behind its name.

@@ -220,13 +220,14 @@ fn follow(
             Err(error) => return error,
             Ok(Report::Init { rank }) => {
                 match link.program_started(rank) {
-// Its first fence would never complete.
-Ok(2..) if major_version < 4 && link.plan.size() > 1 => link.fail(&format!(
-"libpmix {major_version} serves only one MPI program in a step: call srun for each, or install libpmix 4 or later"
-)),
-Ok(_) => {}
-Err(reason) => link.fail(&reason),
-}
+                    // Its first fence would never complete.
+                    Ok(2..) if major_version < 4 && link.plan.size() > 1 => link.fail(&format!(
+                        "libpmix {major_version} serves only one MPI program in a step: call srun for each, \
+                         or install libpmix 4 or later"
+                    )),
+                    Ok(_) => {}
+                    Err(reason) => link.fail(&reason),
+                }
                 None
             }
             Ok(Report::Finalize { rank }) => {

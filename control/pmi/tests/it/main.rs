@@ -16,6 +16,8 @@ use crate::step::{Outcome, Step};
 const RANKS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/clients/ranks.c");
 const WITH_PMI2: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/with_pmi2.c");
 const LATE_CLOSE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/late_close.c");
+const WITH_LOG: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/with_log.c");
+const VERSION_3: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/version_3.c");
 const SUM: &str = "sum 6, 2 here, on n0 n0 n1 n1\n";
 const WITHOUT_LIBRARY: [(&str, &str); 1] = [("BRICKYARD_PMIX_LIBRARY", "libpmix-missing.so")];
 
@@ -132,6 +134,28 @@ fn launchers_run_within_a_task(dir: &Path) {
     }
 }
 
+fn compile_with_pmix(dir: &Path, arguments: &str) {
+    succeed(
+        Command::new("sh")
+            .args(["-c", &format!("cc {arguments} -Wl,--no-as-needed $(pkg-config --cflags --libs pmix)")])
+            .current_dir(dir),
+    );
+}
+
+fn a_logged_error_reaches_the_output(dir: &Path) {
+    compile_with_pmix(dir, &format!("{WITH_LOG} -o log"));
+    assert_prints(&Step::default().run(dir, "./log 2>&1"), &"the cause\n".repeat(4));
+}
+
+fn libpmix_3_refuses_a_second_program(dir: &Path) {
+    compile(dir, "openmpi");
+    compile_with_pmix(dir, &format!("{VERSION_3} -shared -fPIC -o old.so"));
+    let library = dir.join("old.so").display().to_string();
+    let step = Step { variables: &[("BRICKYARD_PMIX_LIBRARY", &library)], ..Step::default() };
+    assert_prints(&step.run(dir, "./ranks"), SUM);
+    assert_fails(&step.run(dir, "./ranks && ./ranks"), 1, "libpmix 3 serves only one MPI program");
+}
+
 fn only_pmix_needs_the_library(dir: &Path) {
     compile(dir, "openmpi");
     let step = Step { variables: &WITHOUT_LIBRARY, ..Step::default() };
@@ -216,6 +240,8 @@ fn main() -> ExitCode {
         libpmi2_exchanges_values,
         launchers_run_within_a_task,
         only_pmix_needs_the_library,
+        a_logged_error_reaches_the_output,
+        libpmix_3_refuses_a_second_program,
         a_task_has_only_the_variables_of_its_own_step,
         a_bad_request_ends_the_step,
         another_user_reaches_no_server,

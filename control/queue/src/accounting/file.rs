@@ -94,8 +94,8 @@ pub fn lines(file: impl Read) -> impl Iterator<Item = io::Result<String>> {
 pub(super) struct Sequence {
     /// By the first line of a file: the offset from which on it has been read.
     read_from: HashMap<String, u64>,
-    /// The first lines of the last file that was read to its start.
-    beginning: HashSet<String>,
+    /// The last file that was read to its start.
+    newer: Option<File>,
 }
 
 impl Sequence {
@@ -108,15 +108,21 @@ impl Sequence {
         let Some(first) = lines(&file).next().transpose()? else { return Ok(ControlFlow::Continue(())) };
         let end = self.read_from.entry(first).or_insert(length);
         *end = length.min(*end);
-        let is_read = *end == 0;
+        if *end == 0 {
+            return Ok(ControlFlow::Continue(()));
+        }
+        let mut beginning = HashSet::new();
+        if let Some(newer) = &mut self.newer {
+            newer.rewind()?;
+            beginning = lines(newer.take(2 * BLOCK)).collect::<io::Result<_>>()?;
+        }
         let mut is_repeated = true;
         let flow = read_backwards(&mut file, end, |line| {
-            is_repeated = is_repeated && self.beginning.contains(line);
+            is_repeated = is_repeated && beginning.contains(line);
             if is_repeated { ControlFlow::Continue(()) } else { take(line) }
         })?;
-        if *end == 0 && !is_read {
-            file.rewind()?;
-            self.beginning = lines(file.take(4 * BLOCK)).collect::<io::Result<_>>()?;
+        if *end == 0 {
+            self.newer = Some(file);
         }
         Ok(flow)
     }

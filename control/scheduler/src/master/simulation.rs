@@ -599,7 +599,11 @@ impl World {
         assert_eq!((&a.jobs, &a.accepted, &a.finished), (&b.jobs, &b.accepted, &b.finished));
         for dir in [self.layout.spool(), self.layout.assign(HOST), self.layout.reports()] {
             let names = std::fs::read_dir(&dir).unwrap().map(|e| e.unwrap().file_name());
-            let left: Vec<_> = names.filter(|name| name != queue::mailbox::NAME).collect();
+            let is_kept = |name: &std::ffi::OsString| {
+                dir == self.layout.spool()
+                    && found.revivable(files::clock::now_ms()).iter().any(|job| *name == *job.to_string())
+            };
+            let left: Vec<_> = names.filter(|name| name != queue::mailbox::NAME && !is_kept(name)).collect();
             assert!(left.is_empty(), "left in {}: {left:?}", dir.display());
         }
     }

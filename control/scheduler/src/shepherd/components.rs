@@ -57,3 +57,10 @@ pub(super) fn add_variables(work: &Work, slurm: &Slurm, env: &mut BTreeMap<Strin
         }
     }
 }
+
+/// Removes the variables that describe the first component. A step brings those of its own.
+pub(super) fn remove_first(env: &mut BTreeMap<String, String>) {
+    let ending = format!("{OF_COMPONENT}0");
+    let names = Vec::from_iter(env.keys().filter_map(|name| name.strip_suffix(&ending)).map(str::to_owned));
+    env.retain(|name, _| !names.contains(name));
+}

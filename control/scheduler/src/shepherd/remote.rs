@@ -98,6 +98,7 @@ fn serve_task(work: &Work, places: &JobPaths, (stream, sender): (Stream, Sender)
     relay.start.environment.retain(|name, _| name != CGROUPS_VARIABLE && name != host::HOST_SHARE);
     // A variable that the client has removed stays away.
     relay.start.environment = environment::build(work, places, std::mem::take(&mut relay.start.environment));
+    super::components::remove_first(&mut relay.start.environment);
     host::bind(&mut relay.start);
     relay.run_tasks(|| store(work))
 }

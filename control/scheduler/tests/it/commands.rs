@@ -191,7 +191,7 @@ fn altered_and_copied_jobs_run_as_changed() {
 fn listings_show_queues_hosts_and_requests() {
     let c = Cluster::stock(4);
     c.configure("users.toml", "[[project]]\nname = 'p'\n");
-    c.configure("scheduler.toml", "functional_tickets = 900\n");
+    c.configure("scheduler.toml", "functional_tickets = 900\nfair_share_tickets = 0\n");
     c.ok("echo qname other.q >q; qconf -Aq q; qmod -d other.q");
     let name = "<a&b>]]>_é_with_a_long_name";
     c.wait_state(

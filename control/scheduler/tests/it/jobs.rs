@@ -540,8 +540,8 @@ fn listings_have_grid_engines_columns() {
     assert_eq!(
         masked,
         [
-            format!("      1 0.50000 running    {me:<12} r     D {:<30}     1        ", "all.q@node1"),
-            format!("      2 0.50000 a_long_nam {me:<12} qw    D {:<30}     1 1-9:2  ", ""),
+            format!("      1 0.75000 running    {me:<12} r     D {:<30}     1        ", "all.q@node1"),
+            format!("      2 0.75000 a_long_nam {me:<12} qw    D {:<30}     1 1-9:2  ", ""),
             format!("      3 0.00000 held       {me:<12} hqw   D {:<30}     1        ", ""),
         ]
     );

@@ -11,6 +11,7 @@ mod cluster;
 mod commands;
 mod confinement;
 mod crash;
+mod department;
 mod drmaa;
 mod growth;
 mod hostile;
@@ -62,7 +63,7 @@ fn tests() -> Vec<(&'static str, fn())> {
     ]
     .into_iter()
     .chain(features)
-    .chain([growth::TESTS, moving_in::TESTS, usage::TESTS])
+    .chain([department::TESTS, growth::TESTS, moving_in::TESTS, usage::TESTS])
     .flatten()
     .copied()
     .collect()

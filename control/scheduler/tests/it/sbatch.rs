@@ -11,7 +11,7 @@ pub const TESTS: &[(&str, fn())] = &[
         dependencies_follow_the_outcome_across_masters,
     ),
     ("sbatch::a_job_without_a_partition_gets_the_default", a_job_without_a_partition_gets_the_default),
-    ("sbatch::a_job_that_needs_more_hosts_is_refused", a_job_that_needs_more_hosts_is_refused),
+    ("sbatch::a_job_that_needs_more_hosts_gets_a_warning", a_job_that_needs_more_hosts_gets_a_warning),
     ("sbatch::an_outcome_is_found_in_the_accounting", an_outcome_is_found_in_the_accounting),
     ("sbatch::signals_reach_the_steps_or_the_script", signals_reach_the_steps_or_the_script),
     ("sbatch::a_job_that_requeues_itself_runs_again", a_job_that_requeues_itself_runs_again),
@@ -157,7 +157,7 @@ fn a_job_without_a_partition_gets_the_default() {
     }
 }
 
-fn a_job_that_needs_more_hosts_is_refused() {
+fn a_job_that_needs_more_hosts_gets_a_warning() {
     let c = Cluster::running(2);
     submit(&c, "--nodelist node1 -n 2 -W", "true");
     let held = submit(&c, "--nodelist node1 -H", "true").to_string();
@@ -168,5 +168,5 @@ fn a_job_that_needs_more_hosts_is_refused() {
         c.say(&["scontrol", "show", "job", &held]).out.contains("ReqNodeList=(null)").then_some(())
     });
     let said = c.say(&["sbatch", "--nodelist", "node1", "-n", "3", "--wrap", "true"]);
-    assert!(said.code == 1 && said.err.starts_with("sbatch: error: --nodelist"), "{said:?}");
+    assert!(said.code == 0 && said.err.starts_with("warning: no node of the cluster can meet"), "{said:?}");
 }

@@ -195,7 +195,7 @@ fn gpus_show_with_their_types() {
     wait_for(&c, "squeue -h --start -o %i:%r:%Y", "2:Resources:node1\n");
     assert_eq!(run(&c, "squeue -hj 2 -o %S"), run(&c, "squeue -hj 1 -o %e"));
     c.script("go", "");
-    let resources = "COMPLETED|billing=1,cpu=1,gres/gpu:a100=2,gres/gpu=2,mem=100M,node=1\n";
+    let resources = "COMPLETED|billing=65,cpu=1,gres/gpu:a100=2,gres/gpu=2,mem=100M,node=1\n";
     wait_for(&c, "sacct -nXP -j 1 -o State,AllocTRES", resources);
 }
 

@@ -170,7 +170,7 @@ fn a_small_memory_limit_leaves_room_for_srun() {
 fn variables_stand_for_options() {
     let c = two_hosts();
     let script = r#"
-        SRUN_CPUS_PER_TASK=1 srun printenv SLURM_CPUS_PER_TASK
+        SRUN_CPUS_PER_TASK=1 srun -n1 printenv SLURM_CPUS_PER_TASK
         SRUN_CPUS_PER_TASK=1 srun -c2 printenv SLURM_CPUS_PER_TASK
         SLURM_LABELIO=1 srun echo on; SLURM_LABELIO=0 srun echo off
         srun sh -c 'touch first; await second' & await first

@@ -3,7 +3,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -24,17 +24,22 @@ pub struct StepCgroup {
     pub(super) cgroup: Cgroup,
     /// The files by which a new process joins.
     pub(super) members: Arc<[File]>,
-    _alive: File,
+    alive: File,
+}
+
+/// Whether an open directory still has its name. After its removal, another runner may make a cgroup of that name.
+fn is_named(open: &File, dir: &Path) -> bool {
+    matches!((open.metadata(), dir.metadata()), (Ok(own), Ok(named)) if own.ino() == named.ino())
 }
 
 /// `None` if another process has the lock, or the cgroup is gone.
 fn lock(parents: &[PathBuf], name: &str) -> Option<StepCgroup> {
     let dirs: Vec<PathBuf> = parents.iter().map(|parent| parent.join(name)).collect();
     let alive = File::open(dirs.first()?).ok()?;
-    (alive.try_lock().is_ok() && dirs[0].exists()).then(|| StepCgroup {
+    (alive.try_lock().is_ok() && is_named(&alive, &dirs[0])).then(|| StepCgroup {
         cgroup: Cgroup { dirs },
         members: Arc::default(),
-        _alive: alive,
+        alive,
     })
 }
 
@@ -84,6 +89,9 @@ impl StepCgroup {
     /// # Errors
     /// Processes remain after two seconds.
     pub fn remove(&self) -> io::Result<()> {
+        if !is_named(&self.alive, &self.cgroup.dirs[0]) {
+            return Ok(());
+        }
         self.cgroup.dirs.iter().rev().try_for_each(|dir| remove_cgroup(dir))
     }
 }
@@ -99,6 +107,18 @@ impl Drop for StepCgroup {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_removed_cgroup_leaves_its_successor_alone() -> io::Result<()> {
+        let root = tempfile::tempdir()?;
+        let parents = [root.path().to_owned()];
+        let first = make_locked(&parents, 0)?;
+        first.remove()?;
+        let second = make_locked(&parents, 0)?;
+        drop(first);
+        assert!(second.cgroup.dirs[0].ends_with("step.0") && second.cgroup.dirs[0].exists());
+        Ok(())
+    }
 
     #[test]
     fn only_a_cgroup_without_its_runner_is_abandoned() -> io::Result<()> {

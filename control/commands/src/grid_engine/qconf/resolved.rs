@@ -75,16 +75,14 @@ pub(super) fn of(layout: &Layout, kind: &Kind, name: &str, table: &Table) -> Res
 /// The slots that a queue has on most of its hosts, and those on the others.
 fn slots_of(view: &View, queue: &str) -> Result<String, Failure> {
     let mut instances = planner::instances(view.world(&view.hosts()?, &Groups::new()));
-    instances.retain(|instance| instance.queue == queue);
+    // A host that has never reported has no number yet.
+    instances.retain(|instance| instance.queue == queue && instance.slots > 0);
     let mut counts: BTreeMap<u32, usize> = BTreeMap::new();
-    instances
-        .iter()
-        .filter(|instance| instance.slots > 0)
-        .for_each(|instance| *counts.entry(instance.slots).or_default() += 1);
-    let usual = counts.into_iter().max_by_key(|(_, hosts)| *hosts).map_or(1, |(slots, _)| slots);
-    let others = instances.into_iter().filter(|instance| instance.slots != usual);
+    instances.iter().for_each(|instance| *counts.entry(instance.slots).or_default() += 1);
+    let usual = counts.into_iter().max_by_key(|(_, hosts)| *hosts).map(|(slots, _)| slots);
+    let others = instances.into_iter().filter(|instance| Some(instance.slots) != usual);
     Ok(PerHost {
-        all: usual.to_string(),
+        all: usual.map_or(ALL_SLOTS.into(), |slots| slots.to_string()),
         hosts: others.map(|own| (own.host, own.slots.to_string())).collect(),
     }
     .to_string())

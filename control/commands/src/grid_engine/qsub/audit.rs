@@ -208,7 +208,8 @@ fn an_option_that_others_make_void_gives_a_warning() {
     );
     let in_job = |line: &str| ineffective::in_batch_job(&of_qsub(line), &of_qsub(line)).len();
     assert_eq!(["-b y -shell n", "-shell n", "-b y -shell n -S /bin/sh -C x"].map(in_job), [0, 1, 2]);
-    for line in ["--mem=0", "--exclusive=user", "--gres=gpu:1 --gpus-per-node=2", "--hint=memory_bound -B 1"]
+    for line in
+        ["--switches=1", "--exclusive=mcs", "--gres=gpu:1 --gpus-per-node=2", "--hint=memory_bound -B 1"]
     {
         assert_eq!(of_sbatch(line).unwrap().warnings.len(), 1, "{line}");
     }

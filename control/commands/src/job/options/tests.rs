@@ -203,8 +203,8 @@ fn quoted_values_of_variables_stay_whole() {
 }
 
 #[test]
-fn a_node_list_names_all_nodes_and_a_start_may_be_relative() {
-    assert!(script("#SBATCH -w node2 -N 2").unwrap_err().contains("--nodelist"));
+fn a_node_list_may_name_some_nodes_and_a_start_may_be_relative() {
+    assert_eq!(script("#SBATCH -w node2 -N 2").unwrap().required_hosts.unwrap(), ["node2"]);
     let now_ms = files::clock::now_ms();
     for line in ["#PBS -a 1600", "#SBATCH --begin=tomorrow"] {
         let in_ms = script(line).unwrap().start_ms.unwrap() - now_ms;

@@ -114,7 +114,9 @@ fn a_refused_change_leaves_the_file_as_it_is() {
         ("modify user ann-x set maxjobs=0", "cannot be honoured"),
         ("add user bob-x account=nosuch", "This account 'nosuch' doesn't exist"),
         ("add user @staff account=lab", "not the name of a user"),
-        ("add account sub parent=lab", "no hierarchy"),
+        ("add account sub parent=nosuch", "does not exist"),
+        ("modify account lab set parent=lab", "cycle"),
+        ("modify account lab set grptresmins=cpu=5", "the only budget"),
         ("delete user ann-x", "cannot be honoured"),
         ("show tres", "cannot be honoured"),
     ] {

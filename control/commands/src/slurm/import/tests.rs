@@ -89,7 +89,7 @@ fn a_department_with_gpus_moves_in() {
             "slurm.conf 15: SelectTypeParameters refused",
             "slurm.conf 20: Prolog differs",
             "slurm.conf 21: JobSubmitPlugins refused",
-            "slurm.conf 26: PriorityWeightAge refused",
+            "slurm.conf 24: PriorityWeightFairshare differs",
             "hopper-nodes.conf 3: Gres refused",
             "hopper-nodes.conf 3: Features refused",
             "slurm.conf 34: MaxNodes refused",
@@ -99,8 +99,6 @@ fn a_department_with_gpus_moves_in() {
             "qos.txt 3: UsageFactor refused",
             "qos.txt 5: MinTRES refused",
             "accounts.cfg 5: GrpTRES refused",
-            "accounts.cfg 8: Account differs",
-            "accounts.cfg 9: Account differs",
             "accounts.cfg 9: GrpTRESMins refused",
             "accounts.cfg 13: AdminLevel differs",
             "accounts.cfg 16: User differs",
@@ -318,4 +316,36 @@ fn a_higher_tier_suspends_a_lower_one_on_the_same_nodes() {
         queues.iter().flat_map(|queue| queue.subordinates.iter().map(|below| [&queue.name, &below.queue]));
     assert_eq!(pairs.collect::<Vec<_>>(), [["owner", "guest"]]);
     assert!(site.text("sge_request").contains("\n-l h_rt=1:30:00\n"));
+}
+
+#[test]
+fn weights_parents_and_budgets_are_carried_over() {
+    let conf = "PriorityWeightFairshare=1000\nPriorityWeightAge=100\nPriorityMaxAge=3-0\nPriorityFlags=MAX_TRES\n\
+            PriorityUsageResetPeriod=QUARTERLY\nNodeName=n1 CPUs=2\n\
+            PartitionName=main Nodes=n1 TRESBillingWeights=\"CPU=1.0,Mem=0.5G,GRES/gpu=8,GRES/gpu:h100=4\"\n";
+    let accounts = "Cluster - 'lab'\nParent - 'root'\nAccount - 'physics':Fairshare=3:GrpTRESMins=gres/gpu=6000\n\
+                Parent - 'physics'\nAccount - 'optics':Fairshare=parent\n";
+    let site = Site::with(&[("slurm.conf", conf), ("accounts.cfg", accounts)]);
+    assert_eq!(site.import(false).mistakes, [""; 0]);
+    let settings = site.settings();
+    let policy = &settings.policy;
+    assert!(policy.fair_share_tickets > 0 && policy.max_age.as_secs() == 3 * 86_400);
+    assert_eq!(
+        (policy.weight_ticket, policy.weight_age, policy.budget_period),
+        (1.0, 0.1, plan::config::billing::BudgetPeriod::Quarter)
+    );
+    let billing = policy.billing_in("main");
+    assert_eq!(
+        (billing.cpu, billing.memory, billing.gpu, billing.gpu_types["h100"], billing.largest),
+        (1.0, 0.5, 8.0, 12.0, true)
+    );
+    let [physics, optics] = ["physics", "optics"].map(|name| &settings.projects[name]);
+    assert_eq!(
+        (physics.shares, physics.gpu_hours, optics.shares, optics.parent.as_deref()),
+        (3, Some(100), 0, Some("physics"))
+    );
+
+    let basic = Site::with(&[("slurm.conf", &format!("PriorityType=priority/basic\n{conf}"))]);
+    basic.import(false);
+    assert_eq!(basic.settings().policy.fair_share_tickets, 0);
 }

@@ -150,7 +150,8 @@ impl Job {
             memory_bytes: grant.map(|grant| grant.memory_on_hosts).unwrap_or_default(),
             components: Portion::of_components(&run.allocation),
             ..Shares::default()
-        }; // An exclusive job has all CPUs of its hosts. The previous release does not record their number.
+        };
+        // An exclusive job has all CPUs of its hosts. The previous release does not record their number.
         let with_cpus = |share: &Share| {
             if !job.new.request.is_exclusive() || share.whole_slots > 0 {
                 return Ok((share.host.clone(), share.cpu_count()));

@@ -67,7 +67,7 @@ fn tasks_and_hosts(args: &Args, job: &Job, by_task: Option<&GpuOption>) -> Resul
         None if required.is_empty() => (1, usable),
         None => (1, required.len()),
     };
-    if args.tasks.map_or(least, |tasks| least.min(tasks as usize)) > usable {
+    if args.tasks.or(job.number("SLURM_NTASKS")).map_or(least, |tasks| least.min(tasks as usize)) > usable {
         return Err(Failure::new(format!("Only allocated {usable} nodes asked for {least}")));
     }
     let on_all = |each: u32| each.saturating_mul(most as u32);
@@ -159,9 +159,10 @@ impl Shape {
         let by_task = own_by_task.as_ref().map(|own| own.gpus);
         let by_task = by_task.or_else(|| shape.inherit_gpus(job, asked.is_some(), is_whole));
         shape.take_rest(args);
-        let busiest = shape.need.tasks.div_ceil(shape.need.nodes.max(1) as u32);
+        let Need { tasks, nodes, .. } = shape.need;
+        let of_job = job.number("SLURM_NTASKS_PER_NODE").filter(|_| tasks.is_multiple_of(nodes as u32));
         shape.tasks_per_node =
-            args.tasks_per_node.or(job.number("SLURM_NTASKS_PER_NODE")).filter(|each| *each == busiest);
+            args.tasks_per_node.or(of_job).filter(|each| *each == tasks.div_ceil(nodes.max(1) as u32));
         let gpus = match by_task {
             Some(Gpus::PerTask(count)) => GpuBind::PerTask(count),
             Some(Gpus::TasksPerGpu(count)) => GpuBind::Single(count),
@@ -348,7 +349,7 @@ mod tests {
             ("--gpus=1 --ntasks-per-gpu=3 true", 3, 1, GpuBind::Single(3)),
             ("-n1 --gres=gpu:2 true", 1, 1, GpuBind::None),
             ("--gpu-bind=verbose,closest true", 4, 2, GpuBind::Closest),
-            ("--ntasks-per-node=1 /usr/bin/orted", 2, 2, GpuBind::None),
+            ("--ntasks-per-node=1 --ntasks=2 /usr/bin/orted", 2, 2, GpuBind::None),
         ] {
             let Shape { need, binding, .. } = in_gpu_job(line, &variables).unwrap();
             assert_eq!((need.tasks, need.nodes, binding.gpus), (tasks, nodes, bind), "{line}");

@@ -37,3 +37,19 @@ fn the_answers_are_slurms_for_gpus_and_steps() -> Result<()> {
 fn the_answers_are_slurms_for_qos_and_reservations() -> Result<()> {
     check(&["slurm/gpus", "qos", "reservation"])
 }
+
+/// The inputs that `tests/schedulers/draw.py` draws, on each shape of a cluster.
+#[test]
+fn drawn_inputs_agree_with_slurm_on_small_hosts() -> Result<()> {
+    check(&["slurm/drawn-small"])
+}
+
+#[test]
+fn drawn_inputs_agree_with_slurm_on_hosts_with_gpus() -> Result<()> {
+    check(&["slurm/drawn-gpus"])
+}
+
+#[test]
+fn drawn_inputs_agree_with_slurm_on_mixed_hosts() -> Result<()> {
+    check(&["slurm/drawn-mixed"])
+}

@@ -67,6 +67,13 @@ fn submitit_completes_an_array_and_requeues_a_job_at_its_time_limit() -> Result<
 }
 
 #[test]
+fn torchx_runs_and_lists_two_replicas() -> Result<()> {
+    let expected = "rank 0 of 2\nrank 1 of 2\nsh[0]:SUCCEEDED\nsh[1]:SUCCEEDED\nlisted as SUCCEEDED";
+    ensure!(run("bash with_torchx.sh", expected)? == 1);
+    Ok(())
+}
+
+#[test]
 fn snakemake_completes_a_workflow_with_its_slurm_plugin() -> Result<()> {
     let script = "snakemake -j 2 --seconds-between-status-checks 1 --executor slurm --slurm-init-seconds-before-status-checks 1 \
                     --default-resources slurm_account=lab >&2

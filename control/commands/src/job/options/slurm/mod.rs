@@ -226,7 +226,8 @@ impl SlurmScript {
             "input" => o.stdin = Some(value),
             "output" => o.stdout = Some(value),
             "error" => o.stderr = Some(value),
-            "comment" | "wckey" | "quiet" | "mem-bind" | "verbose" => {}
+            "comment" | "wckey" | "quiet" | "mem-bind" => {}
+            "verbose" => o.verbose = true,
             "x11" if value.is_empty() => _ = job.options.insert(name.to_owned(), "all".into()),
             "x11" => {}
             "cpu-bind" | "gpu-bind" if is_binding(name, &value) => {}

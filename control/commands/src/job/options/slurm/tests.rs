@@ -133,7 +133,7 @@ fn a_job_keeps_the_options_that_its_variables_and_steps_need() {
     };
     assert_eq!(
         kept("-n2 --gpus-per-task=a100:1 -m block:cyclic"),
-        "distribution=block:cyclic gpus-per-task=a100:1"
+        "distribution=block:cyclic gpus-per-task=a100:1 ntasks=2"
     );
     assert_eq!(
         kept("--hint=nomultithread --cpu-bind=v,cores"),
@@ -162,7 +162,7 @@ fn lists_of_hosts_and_tasks_have_slurms_forms() {
 
 #[test]
 fn an_option_that_cannot_be_honoured_is_refused_by_name() {
-    for line in ["--priority=5", "--contiguous", "--distribution=plane=2", "--constraint=[a*2&b*1]"] {
+    for line in ["--priority=5", "--reboot", "--distribution=plane=2", "--constraint=[a*2&b*1]"] {
         assert!(job(line).unwrap_err().text.starts_with(&format!("{line} cannot be honoured")), "{line}");
     }
     for line in ["--nodes=2-1", "--nodes=1-x", "--exclusive=all", "--ntasks=4 -N2 --ntasks-per-node=1"] {

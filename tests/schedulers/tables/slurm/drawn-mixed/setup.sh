@@ -1,0 +1,1 @@
+../gpus/setup.sh
