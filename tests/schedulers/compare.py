@@ -120,7 +120,9 @@ def read_answers(table: Path, suffix: str) -> dict[str, str]:
     }
 
 
-def write_answers(table: Path, rows: list[Row], suffix: str, answers: dict[str, str]) -> None:
+def write_answers(
+    table: Path, rows: list[Row], suffix: str, answers: dict[str, str]
+) -> None:
     table.mkdir(parents=True, exist_ok=True)
     for topic in {row.topic for row in rows}:
         names = [row.name for row in rows if row.topic == topic and row.name in answers]
@@ -279,7 +281,9 @@ def main() -> None:
     parser.add_argument(
         "--seconds", type=int, default=ROW_SECONDS, help="the time limit of a row"
     )
-    parser.add_argument("--seed", type=int, help="other drawn rows, and no written ones")
+    parser.add_argument(
+        "--seed", type=int, help="other drawn rows, and no written ones"
+    )
     parser.add_argument("--count", type=int, default=DRAWN_ROWS, help="with --seed")
     parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
     args = parser.parse_args()

@@ -41,20 +41,31 @@ def comparable(answer: str) -> str:
     is_srun = "srun" in job.split()
     is_exclusive = "--exclusive" in job.split()
     is_exact = re.search("--exact|--exclusive|--overlap", step)
-    rules = ALWAYS + ARRAY * ("--array" in job) + ALLOCATION * ("sbatch" not in job) + SRUN * is_srun
+    rules = (
+        ALWAYS
+        + ARRAY * ("--array" in job)
+        + ALLOCATION * ("sbatch" not in job)
+        + SRUN * is_srun
+    )
     # Slurm gives JOB_GPUS only to the tasks on the script's host, and DISTRIBUTION not with --mem=0.
     of_tasks = [without("JOB_GPUS")] + [without("DISTRIBUTION")] * ("--mem=0" in step)
     of_tasks += [without(OF_GPUS)] * is_exclusive
     if (is_exclusive and is_srun) or (is_exact and "--cpus-per-task" in job + step):
         of_tasks.append(without("CPUS_ON_NODE"))
     lines = apply(rules, answer).splitlines(keepends=True)
-    return "".join(apply(of_tasks, line) if line.startswith("task.") else line for line in lines)
+    return "".join(
+        apply(of_tasks, line) if line.startswith("task.") else line for line in lines
+    )
 
 
 def hosts(answer: str) -> set[str]:
     listed = re.search(r"NodeList=node\[?([\d,-]+)", answer)
     spans = [span.split("-") for span in listed[1].split(",")] if listed else []
-    return {f"node{number}" for span in spans for number in range(int(span[0]), int(span[-1]) + 1)}
+    return {
+        f"node{number}"
+        for span in spans
+        for number in range(int(span[0]), int(span[-1]) + 1)
+    }
 
 
 def in_any_place(answer: str, has_steps: bool) -> str:
@@ -64,9 +75,15 @@ def in_any_place(answer: str, has_steps: bool) -> str:
     named = {name: name in hosts(answer) for name in re.findall(r"node\d", job)}
     rules = [without(f"{OF_HOSTS}|{OF_GPUS}|LOCALID|NODEID"), (r"; jobid JOB.*", "")]
     # These lines repeat the hosts and the numbers of the line `scontrol`.
-    rules += [(r"^squeue: .*\n", ""), (r"^(sacct: (?:[^|]*\|){2})(?:[^|]*\|){3}", r"\1")]
+    rules += [
+        (r"^squeue: .*\n", ""),
+        (r"^(sacct: (?:[^|]*\|){2})(?:[^|]*\|){3}", r"\1"),
+    ]
     if not re.search(r"--nodes=\d+( |$)", job):
-        rules += [without(r"NumNodes|NNODES|\w+_NUM_NODES|TRES|DISTRIBUTION"), (r" nodes : \d;", "")]
+        rules += [
+            without(r"NumNodes|NNODES|\w+_NUM_NODES|TRES|DISTRIBUTION"),
+            (r" nodes : \d;", ""),
+        ]
     if "--exclusive" in job.split():
         rules.append(without("NumCPUs|TRES"))
     if not has_steps:

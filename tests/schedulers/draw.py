@@ -31,12 +31,16 @@ class Input:
     def job(self) -> dict[str, str]:
         """The options of the job from all sources."""
         names = {variable: name for name, variable in VARIABLES.items()}
-        of_variables = {names[key.partition("_")[2]]: value for key, value in self.variables.items()}
+        of_variables = {
+            names[key.partition("_")[2]]: value for key, value in self.variables.items()
+        }
         return of_variables | by_name(self.directives + self.options)
 
 
 def by_name(options: list[str]) -> dict[str, str]:
-    return {name: value for name, _, value in (option.partition("=") for option in options)}
+    return {
+        name: value for name, _, value in (option.partition("=") for option in options)
+    }
 
 
 VARIABLES = {
@@ -62,7 +66,12 @@ def read_nodes(path: Path) -> list[Node]:
     """Each line has a name, the number of CPUs, the features, and the types of the GPUs if there are any."""
     lines = [line.split() for line in path.read_text().splitlines()]
     return [
-        Node(name, int(cpus), features.split(","), ",".join(gpus).split(",") if gpus else [])
+        Node(
+            name,
+            int(cpus),
+            features.split(","),
+            ",".join(gpus).split(",") if gpus else [],
+        )
         for name, cpus, features, *gpus in lines
     ]
 
@@ -107,23 +116,46 @@ class Generator:
                 (0.45, lambda: f"--ntasks={one(1, 2, 2, 3, 4, 4, 5, 6, 8)}"),
                 (0.25, lambda: f"--ntasks-per-node={one(1, 2, 2, 3, 4)}"),
                 (0.3, lambda: f"--cpus-per-task={one(1, 2, 2, 3, 4)}"),
-                (0.35, lambda: one("--mem=500", "--mem=1G", "--mem=0", "--mem-per-cpu=100", "--mem-per-cpu=400M")),
+                (
+                    0.35,
+                    lambda: one(
+                        "--mem=500",
+                        "--mem=1G",
+                        "--mem=0",
+                        "--mem-per-cpu=100",
+                        "--mem-per-cpu=400M",
+                    ),
+                ),
                 (0.15, lambda: one("--exclusive", "--exclusive", "--exclusive=user")),
                 (0.6 if self.kinds else 0, self.gpu_option),
                 (0.2, lambda: f"--time={one(5, '1:30', '2:00:00', '1-0')}"),
                 (0.15, lambda: f"--job-name={one('train', 'a.b-c')}"),
                 (0.08, lambda: f"--partition={one('all.q', 'short')}"),
-                (0.08, lambda: one("--account=vision", "--qos=low", "--comment=note", "--nice=10")),
+                (
+                    0.08,
+                    lambda: one(
+                        "--account=vision", "--qos=low", "--comment=note", "--nice=10"
+                    ),
+                ),
                 (0.1, lambda: f"--nodelist={self.node()}"),
                 (0.08, lambda: f"--exclude={self.node()}"),
                 (0.08, lambda: f"--constraint={one(*features, 'amd|intel')}"),
                 (0.08, lambda: f"--distribution={one('block', 'cyclic')}"),
                 (0.05, lambda: one("--overcommit", "--mincpus=2")),
-                (0.05, lambda: one("--hint=nomultithread", "--threads-per-core=1", "--ntasks-per-core=1")),
+                (
+                    0.05,
+                    lambda: one(
+                        "--hint=nomultithread",
+                        "--threads-per-core=1",
+                        "--ntasks-per-core=1",
+                    ),
+                ),
             ]
         )
         if any(option.startswith(("--gres", "--gpus")) for option in options):
-            options += self.some([(0.15, lambda: one("--cpus-per-gpu=2", "--mem-per-gpu=300"))])
+            options += self.some(
+                [(0.15, lambda: one("--cpus-per-gpu=2", "--mem-per-gpu=300"))]
+            )
         return options
 
     def step(self) -> list[str]:
@@ -134,13 +166,34 @@ class Generator:
                 (0.25, lambda: f"--nodes={one(1, 1, 2)}"),
                 (0.12, lambda: f"--ntasks-per-node={one(1, 2)}"),
                 (0.15, lambda: f"--cpus-per-task={one(1, 2)}"),
-                (0.15, lambda: one("--exact", "--overlap", "--exclusive", "--overcommit")),
+                (
+                    0.15,
+                    lambda: one("--exact", "--overlap", "--exclusive", "--overcommit"),
+                ),
                 (0.1, lambda: one("--mem=100", "--mem-per-cpu=50", "--mem=0")),
-                (0.2 if self.kinds else 0, lambda: one("--gres=gpu:1", "--gpus=1", "--gpus-per-task=1", "--gpus-per-node=2")),
+                (
+                    0.2 if self.kinds else 0,
+                    lambda: one(
+                        "--gres=gpu:1",
+                        "--gpus=1",
+                        "--gpus-per-task=1",
+                        "--gpus-per-node=2",
+                    ),
+                ),
                 (0.1, lambda: "--job-name=eval"),
                 (0.08, lambda: f"--distribution={one('block', 'cyclic')}"),
-                (0.08, lambda: one("--export=NONE", "--export=ALL,EXTRA=1", "--preserve-env")),
-                (0.1, lambda: one("--label", "--unbuffered", "--kill-on-bad-exit", "--time=2")),
+                (
+                    0.08,
+                    lambda: one(
+                        "--export=NONE", "--export=ALL,EXTRA=1", "--preserve-env"
+                    ),
+                ),
+                (
+                    0.1,
+                    lambda: one(
+                        "--label", "--unbuffered", "--kill-on-bad-exit", "--time=2"
+                    ),
+                ),
                 (0.1, lambda: "--verbose"),
             ]
         )
@@ -162,7 +215,10 @@ class Generator:
         options += self.some(
             [
                 (0.1, lambda: "--verbose"),
-                (0.1 if command == "sbatch" else 0, lambda: self.one("--array=3", "--export=NONE")),
+                (
+                    0.1 if command == "sbatch" else 0,
+                    lambda: self.one("--array=3", "--export=NONE"),
+                ),
             ]
         )
         group = "team" if self.random.random() < 0.1 else None
@@ -197,7 +253,8 @@ def is_left_out(given: Input, nodes: list[Node]) -> bool:
             "--nodelist" in job and 0 < tasks < count,
             "--gpus-per-task" in job and not tasks,
             "--cpus-per-gpu" in job,
-            "--mem-per-gpu" in job and any(name.startswith(("--gpus", "--gres")) for name in step),
+            "--mem-per-gpu" in job
+            and any(name.startswith(("--gpus", "--gres")) for name in step),
             "--gpus-per-node" in job and "--gpus" in step,
             is_even and sum(node.cpus >= each for node in nodes) < count,
         ]

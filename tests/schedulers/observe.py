@@ -43,7 +43,9 @@ SAME = {r"365-00:00:00": "UNLIMITED", r",billing=\d+": "", r"\((\d+)\)": ""}
 """Slurm's backfill gives a year to a job without a limit. The weights of the billing and the group's number are the site's."""
 NEVER_STARTS = re.compile(r"Partition|QOS|Assoc|BadConstraints")
 """The reasons of a job that waits for ever."""
-RUNS_ANYWAY = re.compile(r"the job has no GPUs|GPUs that the job does not have|more memory than the job has")
+RUNS_ANYWAY = re.compile(
+    r"the job has no GPUs|GPUs that the job does not have|more memory than the job has"
+)
 """The warnings of a step that Slurm refuses, as the manual says."""
 ENDS_WITHIN_S = 40
 POLL_S = 0.03
@@ -61,7 +63,9 @@ def program(name: str, text: str) -> None:
 def variables(path: Path) -> dict[str, str]:
     lines = path.read_text().splitlines()
     found = dict(line.removeprefix("SLURM_").split("=", 1) for line in lines)
-    return {name: value for name, value in found.items() if not LEFT_OUT.fullmatch(name)}
+    return {
+        name: value for name, value in found.items() if not LEFT_OUT.fullmatch(name)
+    }
 
 
 def listed(text: str) -> str:
@@ -71,8 +75,12 @@ def listed(text: str) -> str:
 
 
 def changes(before: dict[str, str], after: dict[str, str]) -> str:
-    words = [f"{name}={value}" for name, value in after.items() if before.get(name) != value]
-    return " ".join(sorted(words) + sorted(f"-{name}" for name in before.keys() - after.keys()))
+    words = [
+        f"{name}={value}" for name, value in after.items() if before.get(name) != value
+    ]
+    return " ".join(
+        sorted(words) + sorted(f"-{name}" for name in before.keys() - after.keys())
+    )
 
 
 def start(given: Input) -> subprocess.Popen[bytes]:
@@ -81,12 +89,23 @@ def start(given: Input) -> subprocess.Popen[bytes]:
     lines += [f"PATH={os.environ['PATH']}", "./probe job", "./listings"]
     lines += [f"timeout 20 {step} 2>step.errors; echo $? >step"]
     program("job.sh", "\n".join(lines) + "\n")
-    program("task.sh", '#!/bin/sh\n[ "$SLURM_PROCID" != 0 ] || ./listings\nexec ./probe\n')
-    words = [given.command, *given.options, "./task.sh" if given.command == "srun" else "./job.sh"]
+    program(
+        "task.sh", '#!/bin/sh\n[ "$SLURM_PROCID" != 0 ] || ./listings\nexec ./probe\n'
+    )
+    words = [
+        given.command,
+        *given.options,
+        "./task.sh" if given.command == "srun" else "./job.sh",
+    ]
     if given.group:
         words = ["sg", given.group, "-c", shlex.join(words)]
     with open("errors", "w") as errors:
-        return subprocess.Popen(words, env=os.environ | given.variables, stdout=subprocess.DEVNULL, stderr=errors)
+        return subprocess.Popen(
+            words,
+            env=os.environ | given.variables,
+            stdout=subprocess.DEVNULL,
+            stderr=errors,
+        )
 
 
 def run(given: Input) -> str:
@@ -113,13 +132,20 @@ def run(given: Input) -> str:
 def report() -> None:
     for path in map(Path, ["errors", "step.errors"]):
         lines = path.read_text().splitlines() if path.exists() else []
-        if told := [" ".join(match[1].split()) for match in map(VERBOSE.fullmatch, lines) if match]:
+        if told := [
+            " ".join(match[1].split())
+            for match in map(VERBOSE.fullmatch, lines)
+            if match
+        ]:
             print("verbose:", "; ".join(told))
     if not Path("squeue").exists():
         return
     print("squeue:", listed(Path("squeue").read_text()))
     words = listed(Path("scontrol").read_text()).split()
-    print("scontrol:", *(word for word in words if word.partition("=")[0] in SHOWN.split()))
+    print(
+        "scontrol:",
+        *(word for word in words if word.partition("=")[0] in SHOWN.split()),
+    )
     before: dict[str, str] = {}
     if Path("job").exists():
         before = variables(Path("job"))
@@ -129,7 +155,9 @@ def report() -> None:
             print("step: fails")
             return
         print("step: runs")
-    for path in sorted(Path().glob("task.[0-9]*"), key=lambda path: int(path.suffix[1:])):
+    for path in sorted(
+        Path().glob("task.[0-9]*"), key=lambda path: int(path.suffix[1:])
+    ):
         own = variables(path)
         print(f"{path}:", changes(before, own))
         before = own if path.suffix == ".0" else before
@@ -143,9 +171,19 @@ def main() -> None:
     given = Input(**json.loads(sys.argv[1]))
     program("probe", PROBE)
     program("listings", LISTINGS)
-    words = [*(f"{name}={value}" for name, value in given.variables.items()), given.command, *given.options]
+    words = [
+        *(f"{name}={value}" for name, value in given.variables.items()),
+        given.command,
+        *given.options,
+    ]
     words += [f"#SBATCH {option}" for option in given.directives]
-    print(f"sg {given.group} " if given.group else "", " ".join(words), "; srun ", " ".join(given.step), sep="")
+    print(
+        f"sg {given.group} " if given.group else "",
+        " ".join(words),
+        "; srun ",
+        " ".join(given.step),
+        sep="",
+    )
     print(run(given))
     report()
 

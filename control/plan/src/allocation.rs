@@ -174,6 +174,11 @@ impl Allocation {
         self.billing_milli.map_or(self.slots().into(), |milli| milli as f64 / 1000.0)
     }
 
+    /// Whether it has the whole host of one of its shares. In a heterogeneous job, only the exclusive components do.
+    pub(crate) fn is_exclusive_on(&self, share: &Share) -> bool {
+        self.exclusive && (self.components.is_empty() || share.whole_slots > 0)
+    }
+
     /// Adds the next component of a heterogeneous job.
     pub(crate) fn add_component(&mut self, next: &Allocation) {
         if self.components.is_empty() {

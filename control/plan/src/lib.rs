@@ -15,6 +15,7 @@
 pub mod accounting;
 pub mod admission;
 pub mod allocation;
+mod blocker;
 mod command;
 pub mod config;
 pub mod constraint;
@@ -46,12 +47,12 @@ pub mod task_numbers;
 mod invariants;
 
 pub use allocation::{Allocation, Delivery, Order, Share, Suspension, Switch};
+pub use blocker::Blocker;
 pub use command::{Actor, Command, Refusal};
 pub use ids::{JobId, RunKey, TaskId, TaskRange};
 pub use lane::Lane;
 pub use offers::turn;
 pub use queue::{Effect, Queue};
 pub use ranges::Ranges;
-pub use readiness::Blocker;
 pub use record::{Exit, Finished, Job, Ledger, NewJob, Phase, Record, Run, TaskEnd, Usage, Verdict};
 pub use request::Request;

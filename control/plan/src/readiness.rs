@@ -7,45 +7,12 @@
 #[cfg(test)]
 mod tests;
 
+use crate::blocker::Blocker;
 use crate::dependency::{Dependency, Kind, Standing, all_places, corresponding};
 use crate::ids::{JobId, TaskRange};
 use crate::queue::Queue;
 use crate::ranges::Ranges;
 use crate::record::{Job, NewJob, Record, Run};
-
-/// What keeps a task from its turn, whatever the hosts have free.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Blocker {
-    /// An operator holds it.
-    AdminHold,
-    /// Its user holds it.
-    UserHold,
-    /// It waits for another job.
-    Dependency,
-    /// Its dependency can never be met.
-    FailedDependency,
-    /// Its earliest start is to come.
-    BeginTime,
-    /// As many tasks of its array run as may.
-    TaskLimit,
-    /// It is in error state.
-    Error,
-}
-
-impl Blocker {
-    /// Slurm's word for it.
-    pub fn reason(self) -> &'static str {
-        match self {
-            Blocker::AdminHold => "JobHeldAdmin",
-            Blocker::UserHold => "JobHeldUser",
-            Blocker::Dependency => "Dependency",
-            Blocker::FailedDependency => "DependencyNeverSatisfied",
-            Blocker::BeginTime => "BeginTime",
-            Blocker::TaskLimit => "JobArrayTaskLimit",
-            Blocker::Error => "ErrorState",
-        }
-    }
-}
 
 impl Queue {
     /// The jobs of `-hold_jid` that are not over. An earlier job that the master has not accepted yet counts too.

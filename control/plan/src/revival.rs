@@ -3,40 +3,16 @@
 //! 1. Its next run has a name that no run has had (`a_task_that_has_ended_runs_again`).
 //! 2. The master keeps the job's submission for longer than the command is accepted.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 use crate::dependency::all_places;
 use crate::queue::{Applied, Contradiction, is_meant};
-use crate::request::is_default;
-use crate::{Actor, Finished, Job, JobId, NewJob, Queue, Ranges, Record, Refusal, TaskId};
+use crate::{Actor, Finished, Job, JobId, NewJob, Queue, Ranges, Record, Refusal};
 
 /// How long after its end a job can be queued again.
 const REVIVABLE_MS: i64 = 24 * 3_600_000;
 /// A clean-up that has begun is over within this time.
 const MARGIN_MS: i64 = 3_600_000;
-
-/// What a job remembers of the runs of the tasks that are over.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct PastRuns {
-    /// The highest number of a run, less one.
-    #[serde(skip_serializing_if = "is_default")]
-    reruns: u32,
-    /// The tasks that have run more than once, with their restarts.
-    #[serde(skip_serializing_if = "is_default")]
-    restarts: BTreeMap<TaskId, u32>,
-}
-
-impl PastRuns {
-    /// Notes a task that is over, with the number of its last run and of the runs that were returned.
-    pub(crate) fn note(&mut self, task: TaskId, last: u32, returns: u32) {
-        self.reruns = self.reruns.max(last.saturating_sub(1));
-        self.restarts
-            .extend(Some((task, last.saturating_sub(returns + 1))).filter(|(_, restarts)| *restarts > 0));
-    }
-}
 
 impl NewJob {
     /// Whether its tasks can be queued again after their end.

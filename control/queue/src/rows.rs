@@ -211,12 +211,19 @@ pub fn of_jobs<'a>(view: &'a View, jobs: impl Iterator<Item = &'a Job>) -> Vec<R
     {
         row.rank = ranks.get(&row.new.id).copied().unwrap_or_default();
     }
-    rows.sort_by_cached_key(|row| {
-        let turn = (row.kind == Kind::Pending && view.settings.policy.has_tickets())
-            .then_some(row.rank.priority.to_bits());
-        (row.kind, Reverse(turn), Reverse(row.new.priority), row.new.id)
-    });
-    rows
+    // A row that takes no turn stays before the next job's.
+    let mut turn = 0;
+    let with_turn = |row: Row<'a>| {
+        let takes_turn = row.kind == Kind::Pending && view.settings.policy.has_tickets();
+        if takes_turn && row.rank.priority > 0.0 {
+            turn = row.rank.priority.to_bits();
+        }
+        (takes_turn.then_some(turn), row)
+    };
+    let mut rows: Vec<_> = rows.into_iter().rev().map(with_turn).collect();
+    rows.reverse();
+    rows.sort_by_cached_key(|(turn, row)| (row.kind, Reverse(*turn), Reverse(row.new.priority), row.new.id));
+    rows.into_iter().map(|(_, row)| row).collect()
 }
 
 /// The rows of all jobs that are not over.

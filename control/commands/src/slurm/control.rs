@@ -49,6 +49,7 @@ fn each(
             .split_once('=')
             .filter(|(key, _)| key.eq_ignore_ascii_case("jobid"))
             .map_or(word, |(_, id)| id);
+        JobRef::check_whole(word)?;
         let meant = JobRef::parse(word).filter(|meant| meant.step.is_none());
         let (job, done) = match meant.map(|meant| meant.resolve_live(&changes.view.queue)) {
             Some(JobRef { job, tasks, .. }) => (job, act(&mut changes, job, tasks)),

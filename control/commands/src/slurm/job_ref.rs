@@ -71,6 +71,16 @@ impl JobRef {
         Ok(all.iter().map(|one| one.clone().with_task(found.get(&one.job.0).copied())).collect())
     }
 
+    /// Refuses a component such as `12+1` in a command that changes jobs.
+    pub fn check_whole(word: &str) -> Result<(), Failure> {
+        match word.split_once('+').filter(|(job, _)| plain_number(job).is_some()) {
+            Some((job, _)) => Err(Failure::new(format!(
+                "{word} is a component, which starts and ends with its job: name {job}"
+            ))),
+            None => Ok(()),
+        }
+    }
+
     /// The entries of a list. Blanks separate them, and so do commas outside brackets.
     pub fn split(list: &str) -> Vec<&str> {
         let mut is_inside = false;

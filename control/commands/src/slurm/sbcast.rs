@@ -44,6 +44,7 @@ path=$1 name=$2 size=$3 mode=$4 time=$5 force=$6
 [ ! -d "$path" ] || path=$path/$name
 new=$(mktemp -- "$path.XXXXXX")
 trap 'rm -f -- "$new"' EXIT
+trap 'exit 1' HUP INT TERM
 cat >"$new"
 [ "$(wc -c <"$new")" = "$size" ] || { echo "sbcast: error: $name has changed its size" >&2; exit 1; }
 chmod "$mode" -- "$new"
@@ -72,13 +73,12 @@ fn sbcast(asked: &Arguments) -> Result<(), Failure> {
         return Err(Failure::new("give a source and a destination (sbcast --help says more)"));
     };
     let path = Path::new(source);
-    let file = std::fs::File::open(path).at("open", path)?;
-    let meta = file.metadata().at("stat", path)?;
+    let meta = path.metadata().at("stat", path)?;
     let name = path
         .file_name()
         .filter(|_| meta.is_file())
         .ok_or_else(|| Failure::new(format!("{source} is not a regular file")))?;
-    nix::unistd::dup2_stdin(&file).map_err(std::io::Error::from)?;
+    nix::unistd::dup2_stdin(std::fs::File::open(path).at("open", path)?).map_err(std::io::Error::from)?;
     let flag = |option: &str, value: String| if asked.has(option) { value } else { String::new() };
     let words = ["/bin/sh", "-c", RECEIVER, "sbcast", destination].map(str::to_owned).into_iter().chain([
         name.to_string_lossy().into_owned(),

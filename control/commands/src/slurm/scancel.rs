@@ -255,6 +255,7 @@ fn scancel(args: Vec<String>, _out: &mut Output) -> Result<(), Failure> {
     let args = read([of_variables(), given].concat())?;
     let mut meant = Vec::new();
     for word in words.iter().flat_map(|list| JobRef::split(list)) {
+        JobRef::check_whole(word)?;
         let job = JobRef::parse(word).filter(|job| job.step.as_deref() != Some("extern"));
         meant.push((job.ok_or_else(|| Failure::new(format!("Invalid job id {word}")))?, Some(word)));
     }

@@ -107,7 +107,7 @@ pub(crate) fn prepare(
     mut spec: Spec,
     components: &[Vec<Given>],
 ) -> Result<(Spec, Options), Failure> {
-    let components = components::complete(components);
+    let components = components::complete(components).map_err(Failure::new)?;
     let mut all = components.iter().map(|given| options_of(submitter, &spec, given));
     let mut options = all.next().transpose()?.unwrap_or_default();
     options.components = all.collect::<Result<_, _>>()?;
@@ -152,6 +152,10 @@ fn check_feasible(submitter: &Submitter, spec: &Spec) -> Result<(), Failure> {
         return Ok(());
     }
     Arc::make_mut(&mut new.request).hard.remove("h_rt");
+    // A budget can be raised, so the job waits for that.
+    let mut unlimited = submitter.settings.clone();
+    unlimited.projects.values_mut().for_each(|project| project.gpu_hours = None);
+    let obstacles = |new: &NewJob| feasible::obstacles(&submitter.layout, &unlimited, new, &submitter.me);
     if planner::qos_limit(&submitter.settings, &new).is_none() && !obstacles(&new)?.is_empty() {
         // What is left is what one task asks of one node.
         let request = Arc::make_mut(&mut new.request);

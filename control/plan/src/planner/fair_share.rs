@@ -137,14 +137,14 @@ fn past(world: World<'_>, node: Node<'_>, user: &str) -> Standing {
             let own = history.projects.iter().filter(|(project, _)| settings.is_within(project, name));
             (
                 settings.projects.get(name).map_or(0, |project| project.shares),
-                own.map(|(_, spent)| left(spent)).sum(),
+                own.map(|(_, spent)| left(spent)).fold(0.0, |sum, usage| sum + usage),
             )
         }
         Node::User(above, uid) => {
             let in_projects = |is_meant: &dyn Fn(Option<&str>) -> bool| -> f64 {
                 let own =
                     history.members.iter().filter(|(project, _)| is_meant(holder(settings, Some(project))));
-                own.filter_map(|(_, users)| users.get(&uid)).map(left).sum()
+                own.filter_map(|(_, users)| users.get(&uid)).map(left).fold(0.0, |sum, usage| sum + usage)
             };
             let usage = match above {
                 Some(_) => in_projects(&|holder| holder == above),

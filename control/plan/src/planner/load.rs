@@ -20,7 +20,6 @@ pub(super) fn end_ms(start_ms: i64, duration_s: Option<u64>) -> i64 {
 pub(super) struct Holding {
     pub since_ms: i64,
     pub end_ms: i64,
-    exclusive: bool,
     occupant: Occupant,
     claims: Vec<Claim>,
 }
@@ -30,6 +29,7 @@ struct Claim {
     site: Option<usize>,
     instance: Option<usize>,
     slots: u32,
+    exclusive: bool,
     amounts: Vec<(usize, u64)>,
     units: Units,
     /// Its queue is subordinate to another.
@@ -48,6 +48,7 @@ impl Holding {
                 site,
                 instance,
                 slots: share.slots,
+                exclusive: allocation.is_exclusive_on(share),
                 amounts: amounts.collect(),
                 units: Units::of(share, site.map_or(&[][..], |site| cluster.sites[site].gpus)),
                 yields,
@@ -57,7 +58,7 @@ impl Holding {
         let end_ms = end_ms(since_ms, allocation.duration_s).max(cluster.world.now_ms);
         let occupant =
             Occupant { user: allocation.user, excludes_other_users: allocation.excludes_other_users };
-        Holding { since_ms, end_ms, exclusive: allocation.exclusive, occupant, claims: claims.collect() }
+        Holding { since_ms, end_ms, occupant, claims: claims.collect() }
     }
 
     pub fn sites(&self) -> impl Iterator<Item = usize> {
@@ -131,7 +132,7 @@ impl Load {
             let on_instance = claim.instance.map(|instance| &mut self.instances[instance]);
             for occupancy in on_instance.into_iter().chain(claim.site.map(|site| &mut self.sites[site])) {
                 occupancy.slots += sign * i64::from(claim.slots);
-                occupancy.exclusive_runs += sign * i64::from(holding.exclusive);
+                occupancy.exclusive_runs += sign * i64::from(claim.exclusive);
             }
             if let Some(site) = claim.site {
                 let owners = Rc::make_mut(&mut self.owners[site]);

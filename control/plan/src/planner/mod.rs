@@ -156,7 +156,7 @@ impl<'a> World<'a> {
         let mut all = Amounts { jobs: 1, ..Amounts::default() };
         for share in &allocation.shares {
             let mut own = Amounts::of_share(share);
-            if allocation.exclusive {
+            if allocation.is_exclusive_on(share) {
                 let fixed = self.settings.host(&share.host).and_then(|config| config.slots);
                 let slots = fixed.or(self.hosts.get(&share.host).map(|host| host.slots));
                 own.cpus = own.cpus.max(slots.unwrap_or(0).into());

@@ -10,7 +10,6 @@ use crate::dependency::{Outcome, all_places};
 use crate::ids::{JobId, TaskId};
 use crate::ranges::Ranges;
 use crate::request::is_default;
-use crate::revival::PastRuns;
 use crate::slurm::{Amendments, State};
 
 /// Where a run is.
@@ -266,5 +265,26 @@ impl Job {
             self.waiting.contains(place) || self.runs.contains_key(&task) || self.errors.contains_key(&task);
         let is_good = self.bad_ends.get(&task).is_none_or(|end| State::of_end(end) == State::Completed);
         (!is_left).then_some(is_good && !self.more_failed.contains(place))
+    }
+}
+
+/// What a job remembers of the runs of the tasks that are over.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PastRuns {
+    /// The highest number of a run, less one.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) reruns: u32,
+    /// The tasks that have run more than once, with their restarts.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) restarts: BTreeMap<TaskId, u32>,
+}
+
+impl PastRuns {
+    /// Notes a task that is over, with the number of its last run and of the runs that were returned.
+    pub(crate) fn note(&mut self, task: TaskId, last: u32, returns: u32) {
+        self.reruns = self.reruns.max(last.saturating_sub(1));
+        self.restarts
+            .extend(Some((task, last.saturating_sub(returns + 1))).filter(|(_, restarts)| *restarts > 0));
     }
 }

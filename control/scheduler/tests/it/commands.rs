@@ -210,7 +210,7 @@ fn listings_show_queues_hosts_and_requests() {
     // The running job has a usage as soon as its agent has published one.
     assert_has(
         &c.ok("qstat -ext"),
-        &["ntckts name user project", " p defaultdep r ", " 180 0 0 180 0 ", " defaultdep qw 180 "],
+        &["ntckts name user project", " p defaultdep r ", " 150 0 0 150 0 ", " defaultdep qw 150 "],
     );
     assert_has(&c.ok("qstat -g c | cut -c1-10,40-"), &["all.q 2 0 2 4 0 0\nother.q 0 0 0 4 0 4\n"]);
     assert_eq!(c.ok("for q in all.q other.q; do qstat -q $q | awk 'NR > 2 { print $1 }'; done"), "1\n2\n");

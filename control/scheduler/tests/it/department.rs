@@ -7,6 +7,10 @@ use crate::srun::{job, run, two_hosts};
 
 pub const TESTS: &[(&str, fn())] = &[
     (
+        "department::a_later_component_holds_the_job_and_takes_only_its_own_host",
+        a_later_component_holds_the_job_and_takes_only_its_own_host,
+    ),
+    (
         "department::each_component_has_its_own_resources_and_row",
         each_component_has_its_own_resources_and_row,
     ),
@@ -59,6 +63,25 @@ fn each_component_has_its_own_resources_and_row() {
         "1+0|lead|2\n1+1|first|1\n1+2|second|1\n"
     );
     assert_eq!(run(&c, "srun -Q -l echo a : -n2 echo b | sort"), "0: a\n1: b\n2: b\n");
+}
+
+fn a_later_component_holds_the_job_and_takes_only_its_own_host() {
+    let c = two_hosts();
+    for (option, reason) in
+        [("-H", "JobHeldUser"), ("-d afterok:1", "Dependency"), ("--begin=now+1hour", "BeginTime")]
+    {
+        let script =
+            format!("id=$(sbatch --parsable -n1 : {option} --wrap true); squeue -h -j $id -o %r | uniq");
+        assert_eq!(run(&c, &script), format!("{reason}\n"));
+    }
+    assert!(run(&c, "sbatch -A a : -A b --wrap true; true").contains("--account=b cannot be honoured"));
+    assert!(run(&c, "scancel 1+1; true").contains("name 1"));
+    let script =
+        "sbatch -Q -w node2 --mem=10 : --exclusive -w node1 --mem=30 --wrap 'touch up; await over'; await up
+                  srun -Q -I10 -w node2 touch over";
+    assert_eq!(run(&c, script), "");
+    c.wait_accounted(4, 1);
+    assert!(run(&c, "seff 4").contains("of 40.00 MB"));
 }
 
 fn a_file_gives_each_rank_its_program() {
@@ -130,6 +153,10 @@ fn a_job_that_has_ended_runs_again() {
     assert_eq!(run(&c, "scontrol requeue 1_2"), "");
     c.wait_accounted(1, 3);
     assert_eq!(run(&c, "cat runs.1 runs.2"), "kept\nkept\nkept 1\n");
+    assert_eq!(
+        ["", "-D"].map(|all| run(&c, &format!("sacct -nXP {all} -j 1_2 -o JobID"))),
+        ["1_2\n", "1_2\n1_2\n"]
+    );
     assert!(run(&c, "scontrol requeue 77; true").contains("Invalid job id"));
 }
 

@@ -165,9 +165,7 @@ fn user_row(settings: &Settings, user: &User<'_>, project: Option<&Project>) -> 
     {
         row.insert("Def QOS", default.to_owned());
     }
-    if let Some(shares) = own.and_then(|own| own.shares) {
-        row.insert("Share", shares.to_string());
-    }
+    row.insert("Share", own.and_then(|own| own.shares).unwrap_or(settings.policy.user_shares).to_string());
     row
 }
 

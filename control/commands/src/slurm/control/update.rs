@@ -18,7 +18,7 @@ use crate::job::options::slurm::{
     begin, bytes, for_job, mail_occasions, mails_each_task, priority, shape_of, time_limit,
 };
 use crate::job::request::{apply_request, for_previous_version};
-use crate::job::{outcomes, view};
+use crate::job::{feasible, outcomes, view};
 use crate::slurm::submit::{known_as, project_of};
 use crate::{Failure, warn};
 
@@ -119,7 +119,7 @@ fn reshape(new: &mut NewJob, option: Given, settings: &Settings) -> Result<(), S
     };
     let mut given = shape_of(job);
     let (before, _) = request_for(&given)?;
-    given.retain(|(name, _)| option.0 != "gres" || *name != "gpus-per-node");
+    given.retain(|(name, _)| option.0 != "gres" || !["gpus", "gpus-per-node"].contains(name));
     given.push(option);
     let (after, shown) = request_for(&given)?;
     let SlurmJob {
@@ -251,6 +251,13 @@ fn check(view: &View, old: &NewJob, new: &mut NewJob) -> Result<(), Failure> {
     if let Some(owner) = users::by_uid(new.uid)?.filter(|_| new.request != old.request) {
         view::admit(&view.layout, &view.settings, new, &owner)?
             .map_err(|rejection| Failure::new(rejection.text))?;
+        let reasons = feasible::obstacles(&view.layout, &view.settings, new, &owner)?;
+        if !reasons.is_empty() {
+            warn(&format!(
+                "no node of the cluster can meet the job's request, so it waits: {}",
+                reasons.join("; ")
+            ));
+        }
     }
     Ok(())
 }

@@ -61,6 +61,10 @@ pub(crate) fn parse(text: &str, now_s: i64) -> Option<i64> {
         "today" | "midnight" => today,
         "tomorrow" => day_of(now_s + DAY_S)?,
         "noon" => format!("{today}T12:00"),
+        // TorchX has a dash before the time of day.
+        _ if text.matches('-').count() == 3 => {
+            text.rsplit_once('-').map(|(day, time)| format!("{day}T{time}"))?
+        }
         _ if text.matches('-').count() == 2 => text.to_ascii_uppercase(),
         _ => match text.split_once('-') {
             Some((day, time)) => format!("{}T{}", date(day, &today[..4])?, clock(time)?),
@@ -158,6 +162,8 @@ mod tests {
             ("1:02:03 PM", "2027-01-20T13:02:03"),
             ("2026-12-30", "2026-12-30T00:00:00"),
             ("2026-12-30T12:00", "2026-12-30T12:00:00"),
+            ("2026-12-30-12:00:01", "2026-12-30T12:00:01"),
+            ("2026-12-30 12:00", "2026-12-30T12:00:00"),
             ("0102", "2027-01-02T00:00:00"),
             ("123026", "2026-12-30T00:00:00"),
             ("12/30/26-08:15", "2026-12-30T08:15:00"),

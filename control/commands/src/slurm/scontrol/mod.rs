@@ -84,6 +84,9 @@ fn scontrol(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
         is_json: json::is_asked(&asked)?,
     };
     match words {
+        _ if style.is_json && !is("show", 3) => {
+            Err(Failure::new("--json cannot be honoured: it is for show"))
+        }
         [] if is("ping", 3) => {
             if show::ping(out)? {
                 Ok(())

@@ -7,6 +7,36 @@ use crate::job::options::slurm::{MEMORY, time_limit};
 const INHERITED: [&str; 9] =
     ["account", "distribution", "job-name", "mem", "mem-per-cpu", "partition", "qos", "reservation", "time"];
 
+/// These hold for the whole job, whichever component has them.
+const OF_WHOLE_JOB: [&str; 26] = [
+    "account",
+    "array",
+    "begin",
+    "chdir",
+    "comment",
+    "dependency",
+    "error",
+    "export",
+    "get-user-env",
+    "hold",
+    "input",
+    "kill-on-invalid-dep",
+    "mail-type",
+    "mail-user",
+    "nice",
+    "no-requeue",
+    "open-mode",
+    "output",
+    "parsable",
+    "qos",
+    "requeue",
+    "reservation",
+    "signal",
+    "wait",
+    "wckey",
+    "workdir",
+];
+
 /// Reads options up to the first word that is none, and returns those of each component.
 pub(crate) fn parse(
     tables: &[&[Known]],
@@ -30,9 +60,27 @@ pub(crate) fn merge(components: &mut Vec<Vec<Given>>, later: Vec<Vec<Given>>) {
     components.iter_mut().zip(later).for_each(|(own, later)| own.extend(later));
 }
 
+/// The options of the first component, with those that a later one has for the whole job.
+fn of_first(first: &[Given], later: &[Vec<Given>]) -> Result<Vec<Given>, String> {
+    let mut all = first.to_vec();
+    for (name, value) in later.iter().flatten().filter(|(name, _)| OF_WHOLE_JOB.contains(name)) {
+        match all.iter().rfind(|(known, _)| known == name) {
+            Some((_, other)) if other != value => {
+                return Err(format!(
+                    "--{name}={value} cannot be honoured: all components of a job have the same, which is {other}"
+                ));
+            }
+            Some(_) => {}
+            None => all.push((name, value.clone())),
+        }
+    }
+    Ok(all)
+}
+
 /// Completes the options of each component. They end together, so all get the longest time limit.
-pub(super) fn complete(components: &[Vec<Given>]) -> Vec<Vec<Given>> {
-    let Some((first, later @ [_, ..])) = components.split_first() else { return components.to_vec() };
+pub(super) fn complete(components: &[Vec<Given>]) -> Result<Vec<Vec<Given>>, String> {
+    let Some((first, later @ [_, ..])) = components.split_first() else { return Ok(components.to_vec()) };
+    let first = of_first(first, later)?;
     let inherit = |own: &Vec<Given>| {
         let has_memory = own.iter().any(|(name, _)| MEMORY.contains(name));
         let is_inherited =
@@ -46,5 +94,5 @@ pub(super) fn complete(components: &[Vec<Given>]) -> Vec<Vec<Given>> {
         .max_by_key(|(_, text)| time_limit(text).map_or((1, 0), |limit| (0, limit.wrapping_sub(1))))
         .cloned();
     all.iter_mut().for_each(|own| own.extend(longest.clone()));
-    all
+    Ok(all)
 }

@@ -60,13 +60,24 @@ impl Ends {
             if !jobs.contains(&job) {
                 return;
             }
-            let Some(entry) = Entry::parse(line) else { return };
+            let Some(mut entry) = Entry::parse(line) else { return };
             let mut tasks = tasks_of(&entry);
             if entry.is_final {
                 let live = || view.queue.jobs.get(&job).map(tasks_left).unwrap_or_default();
                 let covered = ends.covered.entry(job).or_insert_with(live);
                 tasks.subtract(covered);
                 covered.unite(&tasks);
+                // A task that was queued again after this end has had an earlier run.
+                let runs = || view.queue.jobs.get(&job).into_iter().flat_map(|job| &job.runs);
+                let is_live = |number: u32| {
+                    runs().any(|(task, run)| run.run == number && tasks_of(&entry).contains(task.0))
+                };
+                if tasks.is_empty()
+                    && entry.slurm.as_ref().is_some_and(|details| details.run > 0 && !is_live(details.run))
+                {
+                    entry.is_final = false;
+                    tasks = tasks_of(&entry);
+                }
             }
             if !tasks.is_empty() && is_selected(&entry, tasks.clone()) {
                 ends.selected.push(End { entry, tasks });

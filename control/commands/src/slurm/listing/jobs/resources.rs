@@ -122,14 +122,15 @@ impl JobRow<'_> {
             ..Resources::default()
         };
         let recorded = self.details().filter(|_| self.component.is_none());
-        // With `--mem=0`, only the hosts tell the amount.
+        // With `--mem=0`, and for several components together, only the hosts tell the amount.
+        let is_uniform = self.component.is_some() || self.options.components.is_empty();
         let reserved = || {
             recorded
                 .map_or(self.shares.iter().map(Share::memory_bytes).sum(), |details| details.reserved_bytes)
         };
         all.memory_bytes = self
             .memory_of(&all)
-            .filter(|bytes| *bytes > 0)
+            .filter(|bytes| *bytes > 0 && is_uniform)
             .or_else(|| Some(reserved()).filter(|bytes| *bytes > 0));
         let weights = self.listing.view.settings.policy.billing_in(&self.partition);
         let by_weights = weights.of(all.cpus.into(), all.memory_bytes.unwrap_or(0), all.gpus, &all.gpu_kinds);
