@@ -21,8 +21,8 @@ use crate::slurm::sacct::window;
 /// The account of the jobs that have none, and the sum of all.
 const ROOT: &str = "root";
 const TOP_COUNT: usize = 10;
-/// The resources, with the amount that a job holds. Memory counts in MiB.
-const TRES: [(&str, fn(&Resources) -> u64); 4] = [
+/// The resources. Memory counts in MiB.
+const TRES: [(&str, Amount); 4] = [
     ("cpu", |held| held.cpus.into()),
     ("mem", |held| held.memory_bytes.unwrap_or(0) >> 20),
     ("billing", |held| held.billing),
@@ -60,6 +60,8 @@ const KINDS: [([&str; 2], Kind, &str, &str); 4] = [
     (["user", "TopUsage"], Kind::TopUsers, "Top Users", "Cluster,Login,Account,TRESName,Used"),
 ];
 
+/// What a job holds of a resource.
+type Amount = fn(&Resources) -> u64;
 /// Each of [`TRES`] times seconds.
 type Held = [u64; 4];
 
