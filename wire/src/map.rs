@@ -47,6 +47,10 @@ pub const MAX_REVOKED: usize = 10_000;
 /// new map, and bricks see a map within a second. The gap covers a thousand maps a second for a quarter of an hour.
 pub const ROLLBACK_EPOCH_GAP: u64 = 1 << 20;
 
+/// The session ids that a rollback skips and blocks, because the lost state may have issued them: a thousand a second
+/// for seven weeks.
+pub const LOST_SESSIONS: u64 = 1 << 32;
+
 /// The state of one brick in one chain, modelled on the public target states of 3FS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum ReplicaState {
@@ -198,6 +202,11 @@ impl ClusterMap {
     /// The map of a cluster without bricks, at this program's version.
     pub fn new(cluster: ClusterId, replicas: u8) -> Self {
         Self::with_version(cluster, replicas, PROTOCOL_VERSION)
+    }
+
+    /// A count that grows with every rollback of the namespace.
+    pub fn rollbacks(&self) -> u64 {
+        self.blocked.each().last().map_or(0, |(_, last, _)| last.0 / LOST_SESSIONS)
     }
 
     /// The map of a cluster without bricks, at a cluster version.

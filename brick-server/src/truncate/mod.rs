@@ -7,6 +7,7 @@
 //!    (`an_older_trim_takes_nothing`), a duplicate (`a_trim_that_comes_twice_takes_nothing_more`) and an order from an
 //!    older map (`a_trim_by_an_earlier_map_takes_nothing`).
 //! 4. A corrupt block stops no truncation (`a_truncation_passes_a_corrupt_block`).
+//! 5. An order from before a rollback supersedes no later one (`orders_from_before_a_rollback_do_not_count`).
 
 mod orders;
 
@@ -93,10 +94,12 @@ async fn truncate_file(
     if !(MIN_CHUNK_BYTES..=MAX_CHUNK_BYTES).contains(&chunk_bytes) {
         return Err(Status::Malformed);
     }
+    truncations.cluster.need_map(map).await?;
+    let rollbacks = truncations.cluster.map().rollbacks();
+    truncations.orders.lock().note_rollbacks(rollbacks);
     if let Some(answer) = truncations.orders.lock().came(ino, order, Instant::now())? {
         return Ok(answer);
     }
-    truncations.cluster.need_map(map).await?;
     until_peered(truncations).await?;
     // This lock orders the truncations of one file. No chunk has this index.
     let _turn = truncations.disk.lock(ChunkKey { ino, index: u64::MAX }).await?;

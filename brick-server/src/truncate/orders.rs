@@ -26,9 +26,18 @@ struct Last {
 pub struct Orders {
     last: BTreeMap<Ino, Last>,
     look_at: usize,
+    /// The count of rollbacks under which these orders came.
+    rollbacks: u64,
 }
 
 impl Orders {
+    /// Forgets the orders from before a rollback, because a restored namespace uses their terms and numbers again.
+    pub fn note_rollbacks(&mut self, rollbacks: u64) {
+        if rollbacks > self.rollbacks {
+            *self = Orders { rollbacks, ..Orders::default() };
+        }
+    }
+
     /// Records an order. Returns its answer if it is a duplicate of a completed one.
     ///
     /// # Errors
@@ -103,5 +112,21 @@ mod tests {
         }
         assert_eq!(orders.came(one, order(1, 10), start + 3 * ORDERS_KEPT), Ok(None));
         assert!(orders.last.len() <= 3 * FEW_ORDERS + 3);
+    }
+
+    #[test]
+    fn orders_from_before_a_rollback_do_not_count() {
+        let (file, now) = (Ino(1), Instant::now());
+        let order = |term, number| TruncationOrder { term, number };
+        for repeated in [order(2, 5), order(2, 1), order(1, 9)] {
+            let mut orders = Orders::default();
+            assert_eq!(orders.came(file, order(2, 5), now), Ok(None));
+            orders.done(file, order(2, 5), Truncated { freed_bytes: 4096, truncated_chunks: 1 });
+            orders.note_rollbacks(1);
+            assert_eq!(orders.came(file, repeated, now), Ok(None));
+            assert!(orders.is_due(file, repeated));
+            orders.note_rollbacks(1);
+            assert_eq!(orders.came(file, order(1, 0), now), Err(Status::Busy));
+        }
     }
 }

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 
 use wire::fingerprint::MapFingerprint;
 use wire::id::{ChainEpoch, LockGeneration, MapEpoch, SessionId, StoreId};
-use wire::map::{ClusterMap, ROLLBACK_EPOCH_GAP};
+use wire::map::{ClusterMap, LOST_SESSIONS, ROLLBACK_EPOCH_GAP};
 use wire::meta::SeenMap;
 use wire::status::Status;
 
@@ -25,7 +25,7 @@ use crate::command::Outcome;
 use crate::error::Error;
 use crate::jobs::replicated::table;
 use crate::snapshots;
-use crate::store::maps::{LOST_SESSIONS, decode_map, encode_map, rollbacks};
+use crate::store::maps::{decode_map, encode_map};
 use crate::store::records::{Counters, Session, decode, encode};
 use crate::store::{Changes, Read, Write, keys};
 use crate::tree::replicated::inode_numbers::{self, LOST_INODES};
@@ -81,7 +81,7 @@ pub fn adopt(txn: &mut Txn<'_>, newest: &ClusterMap) -> TxnResult<Outcome> {
     }
     map.pools.last = map.pools.last.max(before.pools.last);
     // The lost states may have had rollbacks of their own, and have skipped numbers for each.
-    let missed = rollbacks(newest).saturating_sub(txn.counters.next_session / LOST_SESSIONS);
+    let missed = newest.rollbacks().saturating_sub(txn.counters.next_session / LOST_SESSIONS);
     let skips =
         if map.version().max(before.version()) >= crate::gates::LOSS_DETECTION { 1 + missed } else { 1 };
     let lost_sessions = LOST_SESSIONS.saturating_mul(skips);

@@ -26,14 +26,6 @@ use crate::store::records::{decode_from, encode_from};
 /// The format of a map of [`FORMAT_BASE`].
 pub const MAP_FORMAT: u8 = 5;
 
-/// The number of session ids that lost states may have issued: a thousand a second for seven weeks.
-pub const LOST_SESSIONS: u64 = 1 << 32;
-
-/// How often the states before this map have skipped lost numbers. Mounts show it as `user.brickyard.rollbacks`.
-pub fn rollbacks(map: &ClusterMap) -> u64 {
-    map.blocked.each().last().map_or(0, |(_, last, _)| last.0 / LOST_SESSIONS)
-}
-
 /// A map of format 4. The Raft log of 0.1.0 may contain one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MapV4 {

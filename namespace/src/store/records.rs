@@ -110,7 +110,7 @@ pub struct Inode {
 pub struct Overwrites {
     /// The bytes.
     pub ranges: Ranges,
-    /// The number of [rollbacks](super::maps::rollbacks) before their last change.
+    /// The number of [rollbacks](wire::map::ClusterMap::rollbacks) before their last change.
     pub rollbacks: u64,
 }
 

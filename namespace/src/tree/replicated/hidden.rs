@@ -18,7 +18,6 @@ use wire::ranges::Ranges;
 
 use crate::error::Error;
 use crate::store::layers::{LayerId, SealedLayer, USERS_SEARCHED, User, sealed, users};
-use crate::store::maps::rollbacks;
 use crate::store::records::{Inode, Overwrites, load};
 use crate::store::{Read, keys};
 use crate::tree::replicated::{history, layers};
@@ -30,7 +29,7 @@ const MIN_FREED_BYTES: u64 = 1 << 20;
 impl Overwrites {
     /// The bytes, unless the namespace has been rolled back since (invariant 2).
     pub fn valid_in(&self, map: &ClusterMap) -> Ranges {
-        if self.rollbacks == rollbacks(map) { self.ranges.clone() } else { Ranges::default() }
+        if self.rollbacks == map.rollbacks() { self.ranges.clone() } else { Ranges::default() }
     }
 
     /// The same with these bytes. Only the longest ranges are kept.
@@ -41,7 +40,7 @@ impl Overwrites {
         if ranges.is_empty() {
             Overwrites::default()
         } else {
-            Overwrites { ranges, rollbacks: rollbacks(map) }
+            Overwrites { ranges, rollbacks: map.rollbacks() }
         }
     }
 }
