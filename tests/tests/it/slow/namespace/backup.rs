@@ -131,6 +131,9 @@ fn the_backup_page_is_true() -> Result<()> {
         Ok(status["orphans"] == 0 && status["trims"] == 0)
     })?;
     transcript += &follow(&mut machines, restore)?;
+    // The mount learns of the rollback a moment after the bricks.
+    let count = "getfattr --absolute-names --only-values -n user.brickyard.rollbacks /mnt/brickyard";
+    Workload(&machines["node1"]).until(&format!("[ $({count}) -gt 0 ] && echo noticed"), "noticed")?;
     let refusal = Workload(&machines["node1"]).sh("! brickyard qstat 2>&1")?;
     ensure!(refusal.contains("start a master"), "{refusal}");
     follow(&mut machines, systemctl("start"))?;

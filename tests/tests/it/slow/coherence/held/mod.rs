@@ -52,8 +52,8 @@ fn held_inodes_outlive_their_names_and_follow_moves() -> Result<()> {
     moved::a_directory_without_an_entry_gets_its_path_back(&exported, &mounts.there)?;
     moved::a_new_leader_reports_moves(&mut cluster, &mounts.below("leader")?)?;
     std::env::set_current_dir("/")?;
-    moved::a_parked_directory_is_freed(&cluster, &exported, &mounts.there)?;
     removed::await_free_space(&cluster)?;
+    moved::a_parked_directory_is_freed(&cluster, &exported, &mounts.there)?;
     removed::a_cached_entry_keeps_no_removed_file(&cluster, &mounts.below("cached")?)?;
     cluster.check(true)?;
     cluster.finish()

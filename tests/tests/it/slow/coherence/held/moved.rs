@@ -111,6 +111,8 @@ pub(super) fn a_parked_directory_is_freed(
     exported: &Dirs,
     outside: &Path,
 ) -> Result<()> {
+    let orphans = || status::number(&cluster.status()?, "orphans");
+    let before = orphans()?;
     let parked = exported.below("parked")?;
     let held = Held::enter(&parked.here)?;
     fs::rename(&parked.there, outside.join("parked"))?;
@@ -118,7 +120,7 @@ pub(super) fn a_parked_directory_is_freed(
     fs::remove_dir(outside.join("parked"))?;
     drop(held);
     std::env::set_current_dir("/")?;
-    wait::until_true("no orphan is left", LIMIT, || Ok(status::number(&cluster.status()?, "orphans")? == 0))
+    wait::until_true("the directory is freed", LIMIT, || Ok(orphans()? <= before))
 }
 
 /// No report names the directory when it returns with a parent that the kernel has never had.
