@@ -1,6 +1,6 @@
 //! What the master notes about runs as time passes: how busy their GPUs are, and how near their time limit is.
 //!
-//! None of it is journaled. After a change of master, the mean of a run's GPUs covers only the rest of the run.
+//! None of it is journaled. A run that began under another master gets no mean, because a part of its samples is lost.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,6 +15,7 @@ const SAMPLE_EVERY: Duration = monitor::PERIOD;
 
 #[derive(Debug)]
 pub(super) struct Progress {
+    began_ms: i64,
     mailed_until_ms: i64,
     sampled_ms: i64,
     /// The sum and the number of each run's samples, in percent.
@@ -23,7 +24,16 @@ pub(super) struct Progress {
 
 impl Progress {
     pub fn new() -> Progress {
-        Progress { mailed_until_ms: now_ms(), sampled_ms: 0, busy: BTreeMap::new() }
+        let began_ms = now_ms();
+        Progress { began_ms, mailed_until_ms: began_ms, sampled_ms: 0, busy: BTreeMap::new() }
+    }
+
+    fn add_sample(&mut self, key: RunKey, since_ms: i64, percent: f64) {
+        if since_ms >= self.began_ms {
+            let (sum, count) = self.busy.entry(key).or_default();
+            *sum += percent;
+            *count += 1;
+        }
     }
 
     /// The mean utilization of a run's GPUs, in percent.
@@ -47,10 +57,26 @@ impl Master {
         for (key, run) in self.queue.runs().filter(|(_, run)| is_old(run.since_ms)) {
             if let Some(percent) = queue::usage::gpu_busy(&self.settings, run, |host| self.hosts.status(host))
             {
-                let (sum, count) = self.progress.busy.entry(key).or_default();
-                *sum += percent;
-                *count += 1;
+                self.progress.add_sample(key, run.since_ms, percent);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use plan::{JobId, TaskId};
+
+    use super::*;
+
+    #[test]
+    fn only_a_run_that_began_under_this_master_has_a_mean() {
+        let mut progress = Progress::new();
+        let key = |run| RunKey { job: JobId(1), task: TaskId(1), run };
+        for percent in [20.0, 90.0] {
+            progress.add_sample(key(1), progress.began_ms - 1, percent);
+            progress.add_sample(key(2), progress.began_ms, percent);
+        }
+        assert_eq!([1, 2, 3].map(|run| progress.gpu_busy(key(run))), [None, Some(55), None]);
     }
 }
