@@ -116,7 +116,8 @@ mod tests {
 
     #[test]
     fn orders_from_before_a_rollback_do_not_count() {
-        let (file, now) = (Ino(1), Instant::now());
+        let file = Ino(1);
+        let now = Instant::now();
         let order = |term, number| TruncationOrder { term, number };
         for repeated in [order(2, 5), order(2, 1), order(1, 9)] {
             let mut orders = Orders::default();

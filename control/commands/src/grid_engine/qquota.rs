@@ -90,7 +90,9 @@ fn qquota(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
 }
 
 fn lines<'a>(world: World<'a>, wanted: &[Vec<String>; 5]) -> Result<Vec<Line<'a>>, Failure> {
-    let (settings, mut counters, mut lines) = (world.settings, planner::counters(world), Vec::new());
+    let settings = world.settings;
+    let mut counters = planner::counters(world);
+    let mut lines = Vec::new();
     // A limit on requests is shown once for its rule, whether or not a job runs.
     for (set, rules) in settings.quota_sets.iter().enumerate() {
         for rule in 0..rules.rules.len() {

@@ -91,7 +91,8 @@ pub(super) fn are_states(given: &str) -> bool {
 }
 
 fn has_hold(view: &View, row: &Row<'_>, kind: char) -> bool {
-    let (new, is_held) = (row.new, row.letters.contains('h'));
+    let new = row.new;
+    let is_held = row.letters.contains('h');
     let any_exists = |jobs: &[plan::JobId]| jobs.iter().any(|id| view.queue.jobs.contains_key(id));
     row.kind == Kind::Pending
         && match kind {
