@@ -6,6 +6,9 @@ use std::path::{Path, PathBuf};
 
 use crate::{At, Result};
 
+/// The file with the table.
+pub const TABLE: &str = "/proc/self/mountinfo";
+
 /// One line of the table.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Mount {
@@ -30,7 +33,7 @@ impl Mount {
 
 /// The mounts of this process, the oldest first.
 pub fn read() -> Result<Vec<Mount>> {
-    let path = Path::new("/proc/self/mountinfo");
+    let path = Path::new(TABLE);
     Ok(std::fs::read(path).at("read", path)?.split(|byte| *byte == b'\n').filter_map(parse).collect())
 }
 

@@ -6,8 +6,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::Stop;
-use crate::watch::{Interest, Watch};
+use crate::watch::Watch;
 
 /// The first interval between two checks. It grows by a quarter each time.
 const FIRST_INTERVAL: Duration = Duration::from_millis(5);
@@ -25,12 +24,7 @@ pub fn wait<T, E>(
             return Ok(result);
         }
         // A watch costs a thread, and the first check often succeeds. The next check covers the gap.
-        let watch = watch.get_or_insert_with(|| {
-            let mut watch = Watch::new(Stop::new());
-            watch.add(dir, (), Interest::Everything);
-            watch
-        });
-        watch.wait(pause, &[]);
+        watch.get_or_insert_with(|| Watch::of(dir)).wait(pause, &[]);
         pause = interval.min(pause * 5 / 4);
     }
 }

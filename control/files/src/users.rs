@@ -89,15 +89,23 @@ pub fn groups_of(person: &Person) -> Result<Vec<String>> {
 
 /// Whether the database lists a user, whose primary group is `primary`, in the group `gid`.
 pub fn is_in_group(name: &str, primary: u32, gid: u32) -> bool {
-    let gids = CString::new(name)
-        .ok()
-        .and_then(|name| nix::unistd::getgrouplist(&name, Gid::from_raw(primary)).ok());
-    gids.is_some_and(|gids| gids.contains(&Gid::from_raw(gid)))
+    gids_of(name, primary).is_ok_and(|gids| gids.contains(&gid))
 }
 
 /// The number of the group with this name; `None` if the database does not say.
 pub fn number_of_group(name: &str) -> Option<u32> {
     Group::from_name(name).ok().flatten().map(|group| group.gid.as_raw())
+}
+
+/// The numbers of all groups of a user whose primary group is `primary`.
+pub fn gids_of(name: &str, primary: u32) -> Result<Vec<u32>, String> {
+    let c_name = CString::new(name).map_err(|_| "the user's name has a NUL in it".to_owned())?;
+    let gids = nix::unistd::getgrouplist(&c_name, Gid::from_raw(primary));
+    Ok(gids
+        .map_err(|e| format!("can't find the groups of {name}: {e}"))?
+        .into_iter()
+        .map(Gid::as_raw)
+        .collect())
 }
 
 /// Takes a user's identity for good, with some more groups. Only for a process with one thread.
@@ -107,16 +115,23 @@ pub fn become_user(
     gid: u32,
     extra: impl IntoIterator<Item = u32>,
 ) -> Result<(), String> {
+    become_member(name, uid, gid, gids_of(name, gid)?.into_iter().chain(extra))
+}
+
+/// The same with exactly these groups.
+pub fn become_member(
+    name: &str,
+    uid: u32,
+    gid: u32,
+    groups: impl Iterator<Item = u32>,
+) -> Result<(), String> {
     if !rustix::process::geteuid().is_root() {
         let me = rustix::process::geteuid().as_raw();
         return if me == uid { Ok(()) } else { Err(format!("uid {me} can't become {name}")) };
     }
-    let c_name = CString::new(name).map_err(|_| "the user's name has a NUL in it".to_owned())?;
-    let (uid, gid) = (Uid::from_raw(uid), Gid::from_raw(gid));
-    let groups = nix::unistd::getgrouplist(&c_name, gid)
-        .map(|own| own.into_iter().chain(extra.into_iter().map(Gid::from_raw)));
-    groups
-        .and_then(|groups| nix::unistd::setgroups(&groups.collect::<Vec<_>>()))
+    let uid = Uid::from_raw(uid);
+    let gid = Gid::from_raw(gid);
+    nix::unistd::setgroups(&Vec::from_iter(groups.map(Gid::from_raw)))
         .map_err(|e| format!("can't take the groups of {name}: {e}"))?;
     nix::unistd::setresgid(gid, gid, gid).map_err(|e| format!("can't become group {gid}: {e}"))?;
     nix::unistd::setresuid(uid, uid, uid).map_err(|e| format!("can't become {name}: {e}"))?;

@@ -15,7 +15,7 @@ use std::io::{self, Read};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -27,14 +27,37 @@ use serde::Deserialize;
 use crate::Stop;
 use crate::disk::{self, UNFINISHED, is_on_fuse};
 
-/// Longest wait, and the interval of scans while some changes may go unreported.
+/// The usual time between two tries or checks.
 pub const POLL: Duration = Duration::from_secs(1);
+/// Makes [`fallback`] a minute, so that a test notices a wait which no event ends.
+pub const SLOW_POLLS_VARIABLE: &str = "BRICKYARD_TEST_SLOW_POLLS";
 /// The interval of scans while the mount reports every change.
 const SCAN_EVERY: Duration = Duration::from_secs(15);
 /// The longest interval of scans of a watch that rests.
 const SCAN_AT_REST: Duration = Duration::from_secs(240);
 /// The special file in every directory of a Brickyard mount.
 const MOUNT_WATCH: &str = ".brickyard.watch";
+
+/// The longest wait for an event. It makes up for a notice that is lost.
+pub fn fallback() -> Duration {
+    static IS_SLOW: LazyLock<bool> = LazyLock::new(|| std::env::var_os(SLOW_POLLS_VARIABLE).is_some());
+    if *IS_SLOW { 60 * POLL } else { POLL }
+}
+
+/// Calls `check` until it returns a result or an error: at once, and after each change in `dir`.
+pub fn until<T, E>(dir: &Path, mut check: impl FnMut() -> Result<Option<T>, E>) -> Result<T, E> {
+    // A watch costs a thread, and the first check often succeeds.
+    let mut watch: Option<Watch<()>> = None;
+    loop {
+        if let Some(result) = check()? {
+            return Ok(result);
+        }
+        match &mut watch {
+            Some(watch) => _ = watch.wait(fallback(), &[]),
+            None => watch = Some(Watch::of(dir)),
+        }
+    }
+}
 
 /// Which changes matter in a directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -212,6 +235,15 @@ pub struct Watch<T> {
     longest_interval: Duration,
 }
 
+impl Watch<()> {
+    /// A watch of all changes in one directory.
+    pub fn of(dir: &Path) -> Self {
+        let mut watch = Watch::new(Stop::new());
+        watch.add(dir, (), Interest::Everything);
+        watch
+    }
+}
+
 impl<T: Ord + Clone + Send + 'static> Watch<T> {
     /// A watch of nothing yet. Setting `stop` ends every wait.
     pub fn new(stop: Stop) -> Self {
@@ -288,12 +320,17 @@ impl<T: Ord + Clone + Send + 'static> Watch<T> {
         }
     }
 
-    /// Waits for a change, for the stop token, for one of `also` to be readable, or for `timeout` (at most 1 s).
+    fn fds(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
+        self.inotify.iter().chain(self.inbox.as_ref().map(|inbox| &inbox.filled)).map(AsFd::as_fd)
+    }
+
+    /// Waits for a change, for the stop token, for one of `also` to be readable, or for `timeout` (at most [`fallback`]).
     pub fn wait(&mut self, timeout: Duration, also: &[BorrowedFd<'_>]) -> Changes<T> {
         let interval = if self.complete && !crate::saved::is_awaited() { self.interval } else { POLL };
-        let own = [self.inotify.as_ref(), self.inbox.as_ref().map(|inbox| &inbox.filled)];
-        let fds: Vec<_> = own.into_iter().flatten().map(AsFd::as_fd).chain(also.iter().copied()).collect();
-        self.stop.wait_with(&fds, timeout.min(POLL).min(interval.saturating_sub(self.scanned.elapsed())));
+        let interval = interval.max(fallback());
+        let fds: Vec<_> = self.fds().chain(also.iter().copied()).collect();
+        self.stop
+            .wait_with(&fds, timeout.min(fallback()).min(interval.saturating_sub(self.scanned.elapsed())));
         let mut changes = self.inbox.as_ref().map(|inbox| inbox.take()).unwrap_or_default();
         self.read_inotify(&mut changes);
         if !changes.is_empty() {

@@ -30,17 +30,19 @@ pub struct Terms {
     pub timeout: Option<Duration>,
     /// The heartbeat stops while [`HeldLock::progress`] shows that the work is stuck.
     pub needs_progress: bool,
+    /// A thread waits for the lock's loss from the start. Otherwise the holder calls [`HeldLock::watch`] when it wants one.
+    pub is_watched: bool,
 }
 
 impl Terms {
     /// For an uncontended lock.
     pub const fn without_heartbeat(reach: Reach) -> Terms {
-        Terms { reach, timeout: None, needs_progress: false }
+        Terms { reach, timeout: None, needs_progress: false, is_watched: true }
     }
 
     /// A lock that others may break after `timeout` without a heartbeat.
     pub const fn with_heartbeat(reach: Reach, timeout: Duration) -> Terms {
-        Terms { reach, timeout: Some(timeout), needs_progress: false }
+        Terms { timeout: Some(timeout), ..Terms::without_heartbeat(reach) }
     }
 }
 
@@ -156,8 +158,8 @@ impl HeldLock {
         });
         let progress = Progress::default();
         let held = HeldLock { file: Arc::new(file), path: path.to_owned(), guarded, tenure, progress };
-        if guarded {
-            held.spawn("guard", |file, tenure| tenure.end(Loss::of(attributes::wait_for_loss(file))))?;
+        if terms.is_watched {
+            held.watch()?;
         }
         if let Some(timeout) = terms.timeout {
             let generation =
@@ -170,6 +172,14 @@ impl HeldLock {
             held.spawn("heartbeat", move |file, tenure| pacemaker.run(file, &path, tenure))?;
         }
         Ok(held)
+    }
+
+    /// Starts the thread that ends the tenure when the lock is lost.
+    pub fn watch(&self) -> Result<()> {
+        if !self.guarded {
+            return Ok(());
+        }
+        self.spawn("guard", |file, tenure| tenure.end(Loss::of(attributes::wait_for_loss(file))))
     }
 
     fn spawn(&self, name: &str, work: impl FnOnce(&File, &Tenure) + Send + 'static) -> Result<()> {

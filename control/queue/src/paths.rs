@@ -14,6 +14,8 @@ use plan::{JobId, RunKey};
 pub const JOB_PREFIX: &str = "job.";
 /// End of the name of a rerunnable run's lock file, after the run.
 pub const LOCK_SUFFIX: &str = ".lock";
+/// Follows the name of the first run of a series in the name of its lock.
+pub const SERIES_SUFFIX: &str = ".series";
 
 /// The paths of the scheduler.
 pub trait QueuePaths: Borrow<Layout> {
@@ -40,6 +42,11 @@ pub trait QueuePaths: Borrow<Layout> {
     /// The guarded lock of a rerunnable run.
     fn run_lock(&self, host: &str, key: RunKey) -> PathBuf {
         self.assign(host).join(format!("{key}{LOCK_SUFFIX}"))
+    }
+
+    /// The lock of a series of short runs, which one shepherd starts one after the other.
+    fn series_lock(&self, host: &str, first: RunKey) -> PathBuf {
+        self.assign(host).join(format!("{first}{SERIES_SUFFIX}"))
     }
 
     /// The streams of interactive jobs and of `qrsh -inherit`.

@@ -19,6 +19,9 @@ pub(crate) const CLAIM_AGE_MAX_S: u64 = 3_600;
 /// An unfinished request, or a proof without its request, is removed after this, in seconds.
 pub(crate) const UNFINISHED_AGE_MAX_S: u64 = 86_400;
 
+/// A run that takes less is short. Only such a run has others waiting behind it on its host.
+pub(crate) const SHORT: Duration = Duration::from_secs(1);
+
 /// The operations of the master that need the namespace or the node inventory, which this crate does not import.
 ///
 /// The master calls each in a thread of its own, so they may block. An error is one line for the master's log.

@@ -23,6 +23,7 @@
 //! hosts/HOST/assign/       runs: the mailbox; ping: send a heartbeat                     (from the master)
 //!                          down: its runs' leases are not renewed                        (from the master)
 //!                          RUN.lock: the guarded lock of a rerunnable run                (from its shepherd)
+//!                          RUN.series: that of a series of short runs                    (from its shepherd)
 //! status/HOST              what the host has, and its heartbeat; replaced by rename
 //! metrics/                 see `monitor`
 //! nodes/                   0700: see the crate `nodes`

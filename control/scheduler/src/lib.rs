@@ -19,6 +19,7 @@ pub mod agent;
 mod config;
 mod layout;
 pub mod master;
+mod series;
 pub mod shepherd;
 mod spool;
 #[cfg(any(test, feature = "testing"))]

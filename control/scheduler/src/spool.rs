@@ -7,7 +7,7 @@
 //! agent                the options of the last agent, for the host's shutdown
 //! ssh                  exists while `ssh_needs_job` is on, and names the operators
 //! services/NAME.log    the output of a service
-//! events/RUN.exit      touched by supervisors, to wake the agent
+//! events/RUN.exit      created and removed by supervisors, to wake the agent
 //! runs/RUN/work        what to run: everything, sealed
 //! runs/RUN/lock        flock'ed by the supervisor for as long as it lives
 //! runs/RUN/kill        the run is to end; after a warning signal if the file is not empty
@@ -19,9 +19,12 @@
 //! runs/RUN/tmp/        `TMPDIR` of the commands that begin with `root@`
 //! runs/RUN/started     written before the job is started
 //! runs/RUN/exit        how it ended
+//! runs/RUN/exit.LAST   how the last run of a [series](crate::series) ended, if that is not the first
 //! runs/RUN/usage       what it has used so far
 //! runs/RUN/log         the shepherd's log
 //! ```
+//!
+//! The runs of a series share the directory of the first. Its orders and its usage are those of the last that has begun.
 //!
 //! The files of a run are not synced, because the report of its taking is on the mount. A power failure can thus lose or
 //! damage them.
@@ -381,21 +384,10 @@ impl Spool {
             .map_err(|e| Error::Config(format!("a run can't be written as JSON: {e}")))?;
         content.push(b'\n');
         content.extend_from_slice(script);
-        self.add_dir(disk, key, "work", &sealed::seal(WORK, &content), false)
-    }
-
-    /// Accepts a run that is over before it began.
-    pub fn add_ended(&self, disk: &Disk, key: RunKey, exit: &Exit) -> Result<()> {
-        self.add_dir(disk, key, "exit", &sealed::seal_json(EXIT, exit)?, true)
-    }
-
-    fn add_dir(&self, disk: &Disk, key: RunKey, name: &str, bytes: &[u8], is_durable: bool) -> Result<()> {
-        let runs = self.path.join("runs");
-        let tmp = runs.join(format!("{}{key}.{}", disk::UNFINISHED, disk::unique()));
+        let tmp = self.path.join("runs").join(format!("{}{key}.{}", disk::UNFINISHED, disk::unique()));
         disk.make_dir(&tmp, 0o711)?;
-        write(disk, &tmp, name, bytes, is_durable)?;
-        disk.rename(&tmp, &runs.join(key.to_string()))?;
-        if is_durable { disk.sync_dir(&runs) } else { Ok(()) }
+        write(disk, &tmp, "work", &sealed::seal(WORK, &content), false)?;
+        disk.rename(&tmp, &self.dir(key))
     }
 
     /// Calls `distrust` if the host has booted since the last call, and may so have lost unsynced files.
@@ -408,33 +400,17 @@ impl Spool {
         disk.publish_unsynced(&self.path, "boot", &now, 0o644)
     }
 
-    /// When the run was started, if it was.
-    pub fn started(&self, key: RunKey) -> Result<Option<i64>> {
-        read_started(&self.dir(key))
-    }
-
-    /// How the run ended, if it did.
-    pub fn exit(&self, key: RunKey) -> Result<Option<Exit>> {
-        read_exit(&self.dir(key))
-    }
-
-    /// Writes the end of a run in the place of its supervisor.
-    pub fn set_exit(&self, disk: &Disk, key: RunKey, exit: &Exit) -> Result<()> {
-        write_exit(disk, &self.dir(key), exit, true)
-    }
-
-    /// Removes all about a run.
+    /// Removes all about a run and its series.
     pub fn forget(&self, disk: &Disk, key: RunKey) -> Result<()> {
         disk.remove(&self.events().join(format!("{key}.exit")))?;
         // Renamed first, so that a half-removed directory is never taken for a run.
         let dir = self.dir(key);
         let gone = self.path.join("runs").join(format!("{}{key}.{}", disk::UNFINISHED, disk::unique()));
-        disk.rename(&dir, &gone)?;
-        disk.remove_tree(&gone)
+        disk::optional(disk.rename(&dir, &gone))?.map_or(Ok(()), |()| disk.remove_tree(&gone))
     }
 }
 
-/// Reads what to run.
+/// Reads what to run. In a series that is the run which has begun last.
 pub(crate) fn read_work(dir: &Path) -> Result<(Work, Vec<u8>)> {
     let path = dir.join("work");
     let found = disk::read_bounded(&path, SUBMISSION_MAX + MESSAGE_MAX)?;
@@ -442,7 +418,10 @@ pub(crate) fn read_work(dir: &Path) -> Result<(Work, Vec<u8>)> {
     let refuse = |reason: String| Error::Format { path: shown(&path), reason };
     let end =
         content.iter().position(|b| *b == b'\n').ok_or_else(|| refuse("it has no script part".into()))?;
-    let work = serde_json::from_slice(&content[..end]).map_err(|e| refuse(e.to_string()))?;
+    let mut work: Work = serde_json::from_slice(&content[..end]).map_err(|e| refuse(e.to_string()))?;
+    if let Some(latest) = crate::series::latest(dir)? {
+        latest.apply(&mut work.key, &mut work.grant);
+    }
     Ok((work, content[end + 1..].to_vec()))
 }
 
@@ -467,15 +446,29 @@ pub(crate) fn write_started(disk: &Disk, dir: &Path, at_ms: i64, is_durable: boo
     write(disk, dir, "started", &sealed::seal_json(STARTED, &at_ms)?, is_durable)
 }
 
-/// How the run in `dir` ended, if it did. A damaged record counts as none.
-pub(crate) fn read_exit(dir: &Path) -> Result<Option<Exit>> {
-    match sealed::read_json(EXIT, &dir.join("exit")) {
+/// The first run in `dir`.
+pub(crate) fn first_run(dir: &Path) -> Option<RunKey> {
+    dir.file_name()?.to_str()?.parse().ok()
+}
+
+/// The run in `dir` that has begun last, or else the first.
+pub(crate) fn latest_run(dir: &Path) -> Result<Option<RunKey>> {
+    Ok(crate::series::latest(dir)?.map(|latest| latest.key).or(first_run(dir)))
+}
+
+fn exit_name(dir: &Path, key: RunKey) -> String {
+    if first_run(dir) == Some(key) { "exit".to_owned() } else { format!("exit.{key}") }
+}
+
+/// How the last run in `dir` ended, if it did. A damaged record counts as none.
+pub(crate) fn read_exit(dir: &Path, key: RunKey) -> Result<Option<Exit>> {
+    match sealed::read_json(EXIT, &dir.join(exit_name(dir, key))) {
         Err(Error::Format { .. }) => Ok(None),
         other => other,
     }
 }
 
-/// Notes how the run in `dir` ended.
-pub(crate) fn write_exit(disk: &Disk, dir: &Path, exit: &Exit, is_durable: bool) -> Result<()> {
-    write(disk, dir, "exit", &sealed::seal_json(EXIT, exit)?, is_durable)
+/// Notes how the last run in `dir` ended.
+pub(crate) fn write_exit(disk: &Disk, dir: &Path, key: RunKey, exit: &Exit, is_durable: bool) -> Result<()> {
+    write(disk, dir, &exit_name(dir, key), &sealed::seal_json(EXIT, exit)?, is_durable)
 }

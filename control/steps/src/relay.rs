@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use files::watch::POLL;
 use files::{At, Error, Result};
@@ -106,12 +106,7 @@ impl Relay {
             }
             sender.send(&Frame::Exit(status))?;
             // The stream is removed when its job is over, so the job has to last until the client has read everything.
-            let mut pause = Duration::from_millis(2);
-            while stream.is_peer_alive()? {
-                std::thread::sleep(pause);
-                pause = POLL.min(pause * 2);
-            }
-            Ok(status)
+            stream.await_end().map(|()| status)
         });
         stream.remove();
         finished

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use files::Stop;
 use files::layout::Layout;
-use files::watch::{Interest, POLL, Watch};
+use files::watch::{Interest, Watch, fallback};
 use plan::accounting::Entry;
 use plan::ids::plain_number;
 use plan::record::{BAD_ENDS_MAX, failed};
@@ -270,7 +270,7 @@ pub(super) fn wait(ids: &[TaskRef], all: bool, timeout: Option<Duration>) -> Res
             }
             open.retain(|id| !ended.contains_key(id));
         }
-        let left = timeout.map_or(POLL, |timeout| timeout.saturating_sub(begun.elapsed()));
+        let left = timeout.map_or(fallback(), |timeout| timeout.saturating_sub(begun.elapsed()));
         if open.is_empty() || !(all || ended.is_empty()) || left.is_zero() || is_abandoned() {
             break;
         }

@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 use files::disk;
 use files::layout::Layout;
 use files::names::find_host;
-use files::watch::POLL;
 use ha::stream::terminal::{Raw, Size};
 use ha::stream::{CHUNK_BYTES, Frame, Received, Receiver, Sender, Start, Stream};
 use nix::sys::signal::{SigSet, Signal};
@@ -127,12 +126,11 @@ fn as_job(command_line: Options, words: Vec<String>, is_login: bool) -> Result<(
     if options.verbose {
         eprintln!("Your job {} (\"{}\") has been submitted", spec.id, spec.name);
     }
-    let (mut job, mut due) = (wait::Start::new(layout, spec.id, options.now != Some(false)), Instant::now());
+    let mut job = wait::Start::new(layout, spec.id, options.now != Some(false));
     let check = || {
-        if Instant::now() < due {
+        if !job.is_check_due() {
             return Ok(());
         }
-        due = Instant::now() + POLL / 2;
         match job.progress()? {
             Progress::Over => {
                 Err(Failure::new(format!("job {} has ended before its command began", spec.id)))
@@ -241,7 +239,7 @@ fn next(receiver: &mut Receiver, signals: &SignalFd) -> Result<Option<Frame>, Fa
     if let Ok(Some(signal)) = signals.read_signal() {
         return Err(Failure::silent(128 + signal.ssi_signo as u8));
     }
-    match receiver.receive()? {
+    match receiver.receive_unless(&[signals.as_fd()])? {
         Received::Frame(frame) => Ok(Some(frame)),
         Received::Nothing => Ok(None),
         Received::End => {

@@ -8,7 +8,6 @@ use std::fs::File;
 use std::io::{Read, Write};
 use std::path::Path;
 use std::process::ExitCode;
-use std::time::Duration;
 
 use plan::config::queues::{QueueConfig, ShellStartMode};
 use queue::limits::SUBMISSION_MAX;
@@ -126,7 +125,7 @@ fn submit(submitter: &Submitter, command_line: Options, rest: Vec<String>) -> Re
     warnings::around(options.terse, || announce(&spec, options.terse))?;
     let mut start = wait::Start::new(&submitter.layout, spec.id, true);
     while options.now == Some(true) && start.progress()? == Progress::Waiting {
-        std::thread::sleep(Duration::from_millis(50));
+        start.wait(&[]);
     }
     signals.map_or(Ok(()), |signals| wait::wait_for(&submitter.layout, &spec, &signals, options.terse))
 }

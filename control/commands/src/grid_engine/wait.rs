@@ -2,12 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::time::{Duration, Instant};
 
-use files::Stop;
 use files::layout::Layout;
-use files::watch::{Interest, POLL, Watch};
+use files::watch::{Interest, Watch, fallback};
 use nix::sys::signal::Signal;
 use nix::sys::signalfd::SignalFd;
 use plan::record::{BAD_ENDS_MAX, failed};
@@ -24,6 +23,8 @@ const LINE_WAIT: Duration = Duration::from_secs(5);
 /// With `-now y`: how long a job may wait once a master has accepted it, and how long it may wait for a master.
 const NOW_WITHIN: Duration = Duration::from_secs(2);
 const MASTER_WITHIN: Duration = Duration::from_secs(20);
+/// How often a command with a stream looks whether its job can still start.
+const CHECK_EVERY: Duration = Duration::from_millis(500);
 /// How long a waiting command gives the first agent of a new cluster.
 const AGENT_WITHIN: Duration = Duration::from_secs(5);
 /// Ends the reason why a job could not start at once.
@@ -61,6 +62,9 @@ pub(crate) struct Start<'a> {
     /// With `-now y`: the time by which the job must have started.
     deadline: Option<Instant>,
     follower: recover::Follower,
+    /// Reports the changes of the journal, from the first wait on.
+    watch: Option<Watch<()>>,
+    checked: Instant,
     agents: AgentCheck,
     /// Follows the reasons why a job cannot start at once.
     pub advice: &'static str,
@@ -81,13 +85,32 @@ impl<'a> Start<'a> {
             deadline: now.then(|| Instant::now() + MASTER_WITHIN),
             advice: NOW_ADVICE,
             follower: Default::default(),
+            watch: None,
+            checked: Instant::now(),
             agents: AgentCheck::new(),
+        }
+    }
+
+    /// Whether a caller that learns of the start through a stream should ask for the [progress](Start::progress) now.
+    /// That reads the whole queue, which a job that starts at once need not wait for.
+    pub fn is_check_due(&self) -> bool {
+        self.checked.elapsed() >= CHECK_EVERY
+    }
+
+    /// Waits until the progress may have changed, or one of `also` is readable.
+    pub fn wait(&mut self, also: &[BorrowedFd<'_>]) {
+        let left = self.deadline.map_or(Duration::MAX, |at| at.saturating_duration_since(Instant::now()));
+        match &mut self.watch {
+            Some(watch) => _ = watch.wait(left, also),
+            // The caller's next look covers the time before the watch.
+            None => self.watch = Some(Watch::of(&self.layout.journal())),
         }
     }
 
     /// # Errors
     /// The job cannot start, or not now. It is deleted.
     pub fn progress(&mut self) -> Result<Progress, Failure> {
+        self.checked = Instant::now();
         self.agents.warn_if_due(self.layout);
         let found = self.follower.catch_up(self.layout)?;
         if let Some(fate) = found.fate_in_rollback(self.job) {
@@ -183,11 +206,10 @@ pub(crate) fn until_over(
     id: JobId,
     signals: Option<&SignalFd>,
 ) -> Result<Option<Finished>, Failure> {
-    let mut watch = Watch::new(Stop::new());
-    watch.add(&layout.journal(), (), Interest::Everything);
+    let mut watch = Watch::of(&layout.journal());
     watch.add(layout.root(), (), Interest::Everything);
     let mut follower = recover::Follower::from_now(layout)?;
-    let mut vanished = 0;
+    let mut was_missed = false;
     let mut ended: Option<Instant> = None;
     let mut news = ErrorNews::default();
     let mut agents = AgentCheck::new();
@@ -219,15 +241,14 @@ pub(crate) fn until_over(
             }
             let pending =
                 finished.is_some() || found.queue.jobs.contains_key(&id) || claims::is_handed_in(layout, id)?;
-            if !pending {
-                vanished += 1;
-            }
             // One miss proves nothing: the master may accept the job between the reads of the queue and of the claim.
-            if vanished > 2 {
-                return Ok(None);
+            match (pending, std::mem::replace(&mut was_missed, !pending)) {
+                (true, _) => {}
+                (false, false) => continue,
+                (false, true) => return Ok(None),
             }
         }
-        watch.wait(POLL, signals.map(AsFd::as_fd).as_slice());
+        watch.wait(fallback(), signals.map(AsFd::as_fd).as_slice());
     }
 }
 

@@ -3,13 +3,12 @@
 
 use std::collections::BTreeMap;
 use std::io::Write;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
-use files::disk;
 use files::layout::Layout;
 use files::watch::POLL;
+use files::{Stop, disk};
 use ha::stream::{Frame, Received, Receiver, Sender, Start, Stream};
 use plan::JobId;
 use plan::config::resources::whole;
@@ -146,7 +145,9 @@ impl Request<'_> {
         submit::store(&submitter, &mut spec, b"#!/bin/sh\nexec sleep infinity\n")?;
         let mut waiting = Waiting::new(&submitter.layout, spec.id, self);
         let mut wait = || {
-            while waiting.progress(&signals, POLL / 20)? == Progress::Waiting {}
+            while waiting.progress(&signals)? == Progress::Waiting {
+                waiting.job.wait(&[signals.as_fd()]);
+            }
             Ok(spec.id)
         };
         wait().or_else(|failure: Failure| wait::delete(&submitter.layout, spec.id).and(Err(failure)))
@@ -179,8 +180,8 @@ impl<'a> Waiting<'a> {
         }
     }
 
-    fn heed(&self, signals: &Signals, pause: Duration) -> Result<(), Failure> {
-        if signals.next(pause).is_some_and(|(signal, _)| ENDING.contains(&signal)) {
+    fn heed(&self, signals: &Signals) -> Result<(), Failure> {
+        if signals.next(Duration::ZERO).is_some_and(|(signal, _)| ENDING.contains(&signal)) {
             self.voice.info(&format!("Job allocation {} has been revoked", self.id));
             return Err(Failure::silent(1));
         }
@@ -191,9 +192,9 @@ impl<'a> Waiting<'a> {
         unable(&format!("job {0} has ended before it began; sacct -j {0} says why", self.id))
     }
 
-    /// Looks at the queue after a pause. A job that is over is a failure.
-    fn progress(&mut self, signals: &Signals, pause: Duration) -> Result<Progress, Failure> {
-        self.heed(signals, pause)?;
+    /// Looks at the queue. A job that is over is a failure.
+    fn progress(&mut self, signals: &Signals) -> Result<Progress, Failure> {
+        self.heed(signals)?;
         if self.patience.take_if(|patience| self.begun.elapsed() >= *patience).is_some() {
             self.job = wait::Start::new(self.layout, self.id, true);
             self.job.advice = "";
@@ -219,7 +220,7 @@ pub(super) struct Allocation {
     /// The variables on its first host.
     pub variables: BTreeMap<String, String>,
     /// Set once the scheduler has ended it.
-    pub is_revoked: Arc<AtomicBool>,
+    pub revoked: Stop,
     stream: Stream,
     sender: Sender,
 }
@@ -251,7 +252,7 @@ impl Allocation {
                     id,
                     layout: layout.clone(),
                     variables,
-                    is_revoked: follow(receiver),
+                    revoked: follow(receiver),
                     stream,
                     sender,
                 }),
@@ -266,16 +267,13 @@ impl Allocation {
     }
 
     pub fn is_revoked(&self) -> bool {
-        self.is_revoked.load(Ordering::Relaxed)
+        self.revoked.is_set()
     }
 
     /// Deletes the job. The caller must not release it earlier, or else the job's end could overtake the deletion.
     pub fn cancel(&self) -> Result<(), Failure> {
         wait::delete(&self.layout, self.id)?;
-        let begun = Instant::now();
-        while !self.is_revoked() && begun.elapsed() < CANCEL_WITHIN {
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        self.revoked.wait(CANCEL_WITHIN);
         Ok(())
     }
 
@@ -301,34 +299,30 @@ fn await_grant(
     signals: &Signals,
 ) -> Result<BTreeMap<String, String>, Failure> {
     let mut waiting = Waiting::new(layout, id, request);
-    let mut due = Instant::now() + POLL / 2;
     loop {
-        waiting.heed(signals, Duration::ZERO)?;
-        match receiver.receive()? {
+        waiting.heed(signals)?;
+        match receiver.receive_unless(&[signals.as_fd()])? {
             Received::Frame(Frame::Granted(variables)) => {
                 if waiting.has_waited {
                     request.voice.info(&format!("job {id} has been allocated resources"));
                 }
                 return Ok(variables);
             }
-            Received::End => return waiting.progress(signals, Duration::ZERO).and(Err(waiting.has_ended())),
-            _ if Instant::now() < due => {}
-            _ => {
-                waiting.progress(signals, Duration::ZERO)?;
-                due = Instant::now() + POLL / 2;
-            }
+            Received::End => return waiting.progress(signals).and(Err(waiting.has_ended())),
+            _ if waiting.job.is_check_due() => _ = waiting.progress(signals)?,
+            _ => {}
         }
     }
 }
 
-/// Returns a flag that is set when the stream has ended.
-fn follow(mut receiver: Receiver) -> Arc<AtomicBool> {
-    let is_over = Arc::new(AtomicBool::new(false));
+/// Returns a token that is set when the stream has ended.
+fn follow(mut receiver: Receiver) -> Stop {
+    let is_over = Stop::new();
     let flag = is_over.clone();
     std::thread::spawn(move || {
         loop {
             match receiver.receive() {
-                Ok(Received::End) => return flag.store(true, Ordering::Relaxed),
+                Ok(Received::End) => return flag.set(),
                 Ok(_) => {}
                 // The mount may be away for a moment.
                 Err(_) => std::thread::sleep(POLL),

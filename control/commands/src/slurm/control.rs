@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use files::{At, version};
 use nix::sys::signal::{SigSet, Signal};
 use plan::{Command, JobId, Ranges, Refusal};
+use queue::paths::QueuePaths;
 use queue::recover::Follower;
 use queue::variables::RUN;
 use queue::view::View;
@@ -161,10 +162,13 @@ pub(crate) fn requeue(words: &[String], holds: bool) -> Result<(), Failure> {
     })?;
     // The next master takes the request before any report, so the wait may end without one.
     let (mut follower, begun) = (Follower::default(), Instant::now());
-    while is_in_job && !keys.is_empty() && begun.elapsed() < REQUEUE_WAIT {
-        std::thread::sleep(Duration::from_millis(10));
-        let queue = &follower.catch_up(&changes.view.layout)?.queue;
-        keys.retain(|key| queue.live(*key).is_some_and(|(_, run)| !run.evicting));
+    if !is_in_job {
+        return Ok(());
     }
-    Ok(())
+    let layout = &changes.view.layout;
+    files::watch::until(&layout.journal(), || {
+        let queue = &follower.catch_up(layout)?.queue;
+        keys.retain(|key| queue.live(*key).is_some_and(|(_, run)| !run.evicting));
+        Ok((keys.is_empty() || begun.elapsed() >= REQUEUE_WAIT).then_some(()))
+    })
 }

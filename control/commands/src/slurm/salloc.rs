@@ -8,7 +8,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Child, Command, ExitCode};
 
-use files::watch::POLL;
+use files::watch::fallback;
 use files::{At, disk};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -161,7 +161,7 @@ fn attend(
         if let Some(status) = ended {
             return Ok(status.signal().map_or(End::Exited(status.code().unwrap_or(1)), End::Killed));
         }
-        let mut passed = signals.next(POLL).map(|(signal, _)| signal);
+        let mut passed = signals.next(fallback()).map(|(signal, _)| signal);
         passed.take_if(|signal| !matches!(signal, Signal::SIGTERM | Signal::SIGHUP));
         if allocation.is_revoked() && !std::mem::replace(&mut has_told, true) {
             voice.info(&format!("Job allocation {} has been revoked.", allocation.id));

@@ -1,5 +1,6 @@
 //! The signals that `srun` and `salloc` handle themselves.
 
+use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Duration;
 
 use nix::sys::signal::SigSet;
@@ -31,6 +32,12 @@ pub(super) fn survive_large_files() -> Result<(), Failure> {
 
 #[derive(Debug)]
 pub(super) struct Signals(SignalFd);
+
+impl AsFd for Signals {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
+    }
+}
 
 impl Signals {
     /// Blocks them. Call it before the first thread starts, because threads inherit the mask.

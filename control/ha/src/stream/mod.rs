@@ -9,7 +9,8 @@
 //! The caller chooses the directory and the name. Jobs have their streams in the control directory, and a VM in its own.
 //!
 //! 1. Frames arrive whole and in order. A sender closes its segment after each frame, which makes the frame visible on
-//!    other hosts. `frames_arrive_in_order_across_segments`
+//!    other hosts. It also syncs the segment unless the peer is on its own host, which makes the mounts report it at once.
+//!    `frames_arrive_in_order_across_segments`
 //! 2. A stream takes bounded space: the receiver removes each segment that it has read, and the sender waits for that.
 //! 3. Each end notices the death of the other. `the_end_of_the_peer_ends_the_stream`
 
@@ -20,16 +21,17 @@ mod wakeup;
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom, Write};
+use std::os::fd::BorrowedFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 pub use frame::{Frame, Start, Step, Task, Usage};
 
 use files::disk::{self, Disk};
 use files::layout::exists;
-use files::watch::{Interest, POLL, Watch};
-use files::{At, Error, Result, Stop, shown};
+use files::watch::{self, Watch, fallback};
+use files::{At, Error, Result, shown};
 
 use crate::presence::{self, Presence};
 
@@ -37,8 +39,6 @@ use crate::presence::{self, Presence};
 const SEGMENT_BYTES: u64 = 1 << 20;
 /// Segments that may be unread.
 const WINDOW: u64 = 8;
-/// The polling interval, for filesystems that report no changes.
-const POLL_EVERY: Duration = Duration::from_millis(200);
 /// The most data in one frame.
 pub const CHUNK_BYTES: usize = 256 << 10;
 
@@ -105,8 +105,7 @@ impl Stream {
 
     /// Reads the peer's frames from the first one on.
     pub fn receiver(&self) -> Receiver {
-        let mut watch = Watch::new(Stop::new());
-        watch.add(&self.paths.dir, (), Interest::Everything);
+        let watch = Watch::of(&self.paths.dir);
         let wakeups = wakeup::Listener::bind(&self.paths.dir, self.paths.own)
             .inspect_err(|error| tracing::debug!(%error, "only the watch reports the peer's frames"))
             .ok();
@@ -128,6 +127,11 @@ impl Stream {
         Ok(self.paths.is_peer_alive()? == Some(true))
     }
 
+    /// Returns when the other end has removed the stream, or has died.
+    pub fn await_end(&self) -> Result<()> {
+        watch::until(&self.paths.dir, || Ok((!self.is_peer_alive()?).then_some(())))
+    }
+
     /// Removes the stream's files, which the other end takes for the end of this one.
     pub fn remove(self) {
         if let Err(error) = Disk::default().remove_tree(&self.paths.dir) {
@@ -142,11 +146,13 @@ pub struct Sender {
     paths: Paths,
     segment: u64,
     length: u64,
+    /// No peer waits for the next frame, because it comes before the stream has its name.
+    is_first: bool,
 }
 
 impl Sender {
     fn new(paths: Paths) -> Sender {
-        Sender { paths, segment: 0, length: 0 }
+        Sender { is_first: paths.own == "client", paths, segment: 0, length: 0 }
     }
 
     /// Waits while the peer is a whole window behind.
@@ -168,8 +174,13 @@ impl Sender {
             }
             let mut file =
                 File::options().append(true).create(true).mode(0o600).open(&path).at("open", &path)?;
-            file.write_all(&bytes).and_then(|()| Ok(nix::unistd::close(file)?)).at("write", &path)?;
+            file.write_all(&bytes).at("write", &path)?;
             self.length += bytes.len() as u64;
+            if !self.is_first && !wakeup::is_listening(&self.paths.dir, self.paths.peer) {
+                file.sync_data().at("sync", &path)?;
+            }
+            nix::unistd::close(file).at("write", &path)?;
+            self.is_first = false;
             let _the_watch_reports_it_too = wakeup::send(&self.paths.dir, self.paths.peer);
         }
         Ok(())
@@ -177,15 +188,13 @@ impl Sender {
 
     fn wait_for_room(&self) -> Result<()> {
         let Some(oldest) = self.segment.checked_sub(WINDOW) else { return Ok(()) };
-        let mut pause = Duration::from_millis(2);
-        while exists(&self.paths.segment(self.paths.own, oldest))? {
-            if self.paths.is_peer_alive()? == Some(false) {
+        watch::until(&self.paths.dir, || {
+            let is_full = exists(&self.paths.segment(self.paths.own, oldest))?;
+            if is_full && self.paths.is_peer_alive()? == Some(false) {
                 return Err(std::io::ErrorKind::BrokenPipe).at("write to", &self.paths.dir);
             }
-            std::thread::sleep(pause);
-            pause = POLL_EVERY.min(pause * 2);
-        }
-        Ok(())
+            Ok((!is_full).then_some(()))
+        })
     }
 }
 
@@ -217,8 +226,13 @@ pub struct Receiver {
 impl Receiver {
     /// Waits a short time for a frame.
     pub fn receive(&mut self) -> Result<Received> {
+        self.receive_unless(&[])
+    }
+
+    /// The same, but the wait also ends when one of `others` is readable.
+    pub fn receive_unless(&mut self, others: &[BorrowedFd<'_>]) -> Result<Received> {
         if self.frames.is_empty() {
-            if self.checked.is_none_or(|checked| checked.elapsed() >= POLL) {
+            if self.checked.is_none_or(|checked| checked.elapsed() >= fallback()) {
                 self.checked = Some(Instant::now());
                 self.is_over |= match self.paths.is_peer_alive()? {
                     Some(is_alive) => !is_alive,
@@ -233,10 +247,12 @@ impl Receiver {
             None if self.is_over => Ok(Received::End),
             None => {
                 let wakeups = self.wakeups.as_ref().map(wakeup::Listener::fd);
-                let changes = self.watch.wait(POLL_EVERY, wakeups.as_slice());
+                let changes = self.watch.wait(fallback() / 5, &[wakeups.as_slice(), others].concat());
                 self.wakeups.iter().for_each(wakeup::Listener::clear);
                 let peer = self.paths.peer;
-                self.checked.take_if(|_| peer == "client" && changes.touches_name(&(), |name| name == peer));
+                let has_left =
+                    changes.touches_name(&(), |name| name == peer) && !exists(&self.paths.dir.join(peer))?;
+                self.checked.take_if(|_| has_left);
                 Ok(Received::Nothing)
             }
         }

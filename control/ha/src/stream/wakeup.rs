@@ -1,6 +1,6 @@
 //! Wakes the other end of a stream if it is on this host.
 //!
-//! A mount reports a write to its own watchers only when it flushes the file's attributes, up to 100 ms later. So each end
+//! A mount reports a write only when the data is durable, which takes a sync or up to 100 ms. So each end
 //! also listens on an abstract Unix socket. A datagram there carries no data, and the stream works without it.
 
 use std::io;
@@ -24,6 +24,11 @@ pub(super) fn send(stream: &Path, end: &str) -> io::Result<()> {
     let socket = UnixDatagram::unbound()?;
     socket.set_nonblocking(true)?;
     socket.send_to_addr(&[], &address(stream, end)?).map(drop)
+}
+
+/// Whether an end of that stream is on this host.
+pub(super) fn is_listening(stream: &Path, end: &str) -> bool {
+    UnixDatagram::unbound().and_then(|socket| socket.connect_addr(&address(stream, end)?)).is_ok()
 }
 
 /// The socket of one end.

@@ -213,6 +213,8 @@ struct Pass<'a> {
     /// What each request needs. `None`: it did not fit, and nothing is freed within a pass.
     needs: HashMap<Category<'a>, Option<Need<'a>>>,
     candidates: KnownCandidates<'a>,
+    /// The runs that count as ended.
+    ended: BTreeSet<RunKey>,
     /// The tasks that may still start, of each job that has had a start.
     startable: BTreeMap<JobId, Startable>,
     records: Vec<Record>,
@@ -239,6 +241,19 @@ impl Startable {
     fn next(&self) -> Option<u64> {
         self.tasks.first().filter(|_| self.allowance > 0)
     }
+
+    fn take(&mut self) -> Option<u64> {
+        let index = self.next()?;
+        self.tasks.remove(index);
+        self.allowance -= 1;
+        Some(index)
+    }
+}
+
+/// The next run of the task at a place in its array.
+fn next_run(job: &Job, index: u64) -> RunKey {
+    let task = job.new.tasks().task(index);
+    RunKey { job: job.new.id, task, run: job.attempts.get(&task).map_or(1, |last| last + 1) }
 }
 
 impl<'a> Pass<'a> {
@@ -258,7 +273,7 @@ impl<'a> Pass<'a> {
             let runs = job.runs_among(None).filter(|(key, _)| !ended.contains(key));
             runs.for_each(|(_, run)| quota.add(&job.new, &run.allocation, run.since_ms));
         }
-        for (allocation, since_ms) in world.allocations_without(ended) {
+        for (allocation, since_ms) in world.allocations_without(ended.clone()) {
             holdings.push(Holding::new(cluster, allocation, since_ms));
             for share in &allocation.shares {
                 for (name, numbers) in share.devices.iter().filter(|(name, _)| *name != Resource::GPU) {
@@ -280,6 +295,7 @@ impl<'a> Pass<'a> {
             reservations,
             needs,
             candidates,
+            ended,
             startable,
             records,
             may_preempt: false,
@@ -290,7 +306,7 @@ impl<'a> Pass<'a> {
     /// Plans until nothing more can start, or until it is the turn of the job `until`. True in that case.
     fn run(&mut self, until: Option<JobId>) -> bool {
         let world = self.cluster.world;
-        let mut order = Order::new(world);
+        let mut order = Order::new(world, &self.ended, self.startable.keys());
         let mut is_open = self.has_free_slot();
         while let Some(job) =
             order.next().filter(|_| (is_open || self.may_preempt) && self.records.len() < DISPATCH_MAX)
@@ -312,10 +328,7 @@ impl<'a> Pass<'a> {
             match self.start_or_reserve(job, index) {
                 Some(billing) => {
                     self.startable.extend(fresh.map(|fresh| (job.new.id, fresh)));
-                    self.startable.entry(job.new.id).and_modify(|startable| {
-                        startable.tasks.remove(index);
-                        startable.allowance -= 1;
-                    });
+                    self.startable.entry(job.new.id).and_modify(|startable| _ = startable.take());
                     order.charge(billing);
                     is_open = self.has_free_slot();
                 }
@@ -381,8 +394,7 @@ impl<'a> Pass<'a> {
         }
         self.holdings.push(holding);
         self.quota.add(&job.new, &allocation, at_ms);
-        let task = job.new.tasks().task(index);
-        let key = RunKey { job: job.new.id, task, run: job.attempts.get(&task).map_or(1, |last| last + 1) };
+        let key = next_run(job, index);
         let host = allocation.shares[0].host.clone();
         let billing = allocation.billing();
         self.records.push(Record::Dispatched { key, host, allocation, at_ms, delivery: Delivery::Offered });

@@ -1,12 +1,12 @@
 //! The order in which waiting jobs get their turn. `docs/admin/policies.md` has the formula of a job's priority.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::iter::Peekable;
 
 use super::World;
 use super::tickets::{Rank, Tickets};
-use crate::{Job, JobId};
+use crate::{Job, JobId, RunKey};
 
 /// Orders the holders by their next jobs. The largest goes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,16 +39,22 @@ pub(super) struct Order<'a> {
 }
 
 impl<'a> Order<'a> {
-    pub fn new(world: World<'a>) -> Order<'a> {
+    /// The order if some runs had `ended`. The jobs `also` get a turn even if the queue has no waiting task of them.
+    pub fn new<'b>(
+        world: World<'a>,
+        ended: &BTreeSet<RunKey>,
+        also: impl IntoIterator<Item = &'b JobId>,
+    ) -> Order<'a> {
         let queue = world.queue;
         let holder =
             |jobs: Box<dyn Iterator<Item = &'a Job> + 'a>| Holder { jobs: jobs.peekable(), examined: 0 };
         let pending =
             queue.pending().values().map(|turns| turns.iter().filter_map(|(_, id)| queue.jobs.get(id)));
-        let reserved = queue.reserved().map(|job| holder(Box::new(std::iter::once(job))));
-        let holders: Vec<Holder<'a>> = pending.map(|jobs| holder(Box::new(jobs))).chain(reserved).collect();
+        let also = also.into_iter().filter_map(|id| queue.jobs.get(id)).filter(|job| job.waiting.is_empty());
+        let single = queue.reserved().chain(also).map(|job| holder(Box::new(std::iter::once(job))));
+        let holders: Vec<Holder<'a>> = pending.map(|jobs| holder(Box::new(jobs))).chain(single).collect();
         let mut order = Order {
-            tickets: Tickets::new(world),
+            tickets: Tickets::new(world, ended),
             holders,
             heap: BinaryHeap::new(),
             current: None,
@@ -128,7 +134,7 @@ impl<'a> Order<'a> {
 
 /// The rank of each job that runs or waits without a hold, if the waiting ones started in their turn.
 pub fn ranks(world: World<'_>) -> BTreeMap<JobId, Rank> {
-    let mut order = Order::new(world);
+    let mut order = Order::new(world, &BTreeSet::new(), []);
     let mut ranks: BTreeMap<_, _> =
         world.queue.running().map(|job| (job.new.id, order.tickets.rank(job))).collect();
     while let Some(job) = order.next() {

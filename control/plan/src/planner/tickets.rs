@@ -5,13 +5,13 @@
 //! `2 * billing in use + 1`. This is the Sainte-Laguë method, which rounds each part to the nearest slot. Every start
 //! lowers the priority of the same user's next job, so the pass has to work out the order as it goes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::World;
 use super::fair_share::{Node, Tree, parts};
 use crate::allocation::MEMORY;
 use crate::limits::Amounts;
-use crate::{Job, NewJob};
+use crate::{Job, NewJob, RunKey};
 
 /// A job's priority and what it is made of. Each factor is from 0 to 1.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -59,7 +59,8 @@ pub(super) struct Tickets<'a> {
 }
 
 impl<'a> Tickets<'a> {
-    pub fn new(world: World<'a>) -> Tickets<'a> {
+    /// The tickets if some runs had `ended`.
+    pub fn new(world: World<'a>, ended: &BTreeSet<RunKey>) -> Tickets<'a> {
         let policy = &world.settings.policy;
         let highest_qos = world.settings.qos.values().map(|qos| qos.priority).max().unwrap_or(0);
         let mut tickets = Tickets { world, balances: BTreeMap::new(), par: 0.0, highest_qos };
@@ -78,7 +79,8 @@ impl<'a> Tickets<'a> {
         }
         let mut in_use = 0.0;
         for job in world.queue.running() {
-            let billing = job.runs.values().map(|run| run.allocation.billing()).sum();
+            let runs = job.runs_among(None).filter(|(key, _)| !ended.contains(key));
+            let billing = runs.map(|(_, run)| run.allocation.billing()).sum();
             tickets.charge(&job.new, billing);
             in_use += billing;
         }

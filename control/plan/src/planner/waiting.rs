@@ -58,7 +58,7 @@ pub fn why_waiting(world: World<'_>, ids: impl IntoIterator<Item = JobId>) -> BT
     let cluster = Cluster::new(world);
     let opened = Cluster::new(world).opened();
     let mut inquiry = Inquiry::new(&cluster, &opened);
-    let mut order = Order::new(world);
+    let mut order = Order::new(world, &Default::default(), []);
     while let Some(job) = order.next().filter(|_| !open.is_empty()) {
         let is_asked = open.remove(&job.new.id);
         if is_asked || own_reason(world, job).is_none() {

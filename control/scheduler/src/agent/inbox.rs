@@ -73,6 +73,16 @@ impl Inbox {
         self.state(key).is_some()
     }
 
+    /// Whether a run is in the mailbox, without a recall, an order or an amendment.
+    pub fn is_unchanged(&self, key: RunKey) -> bool {
+        let entry = self.mailbox.as_ref().and_then(|mailbox| mailbox.runs.get(&key));
+        entry.is_some_and(|entry| {
+            entry.state != State::Recalled
+                && entry.orders.is_empty()
+                && entry.amendments == Amendments::default()
+        })
+    }
+
     pub fn has_order(&self, key: RunKey, order: Order) -> bool {
         let entry = self.mailbox.as_ref().and_then(|mailbox| mailbox.runs.get(&key));
         entry.is_some_and(|entry| entry.orders.contains(&order))

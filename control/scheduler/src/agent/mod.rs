@@ -6,7 +6,8 @@
 //!
 //! 1. A run is started at most once. The shepherd locks the run's directory and writes `started` before it starts the job,
 //!    and never starts a run that has this file. A run is started only after the report of its taking is durable,
-//!    and the mailbox still has it then (`every_job_ends_once_whatever_crashes_where`).
+//!    and the mailbox still has it then. The further runs of a [`series`] begin under the lock of its first instead
+//!    (`every_job_ends_once_whatever_crashes_where`).
 //! 2. A run is accepted only after its assignment is durable, and forgotten only after its withdrawal is.
 //! 3. A submission runs only if it has the digest that the master accepted (`a_changed_submission_is_not_run`).
 //! 4. A started run with neither shepherd nor exit record is cleaned up and reported as lost. It is never started again
@@ -22,13 +23,15 @@ mod launch;
 mod offers;
 mod orphans;
 mod process;
+mod report;
+mod series;
 mod shutdown;
 mod usage;
 mod workstation;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use queue::paths::QueuePaths;
@@ -43,7 +46,7 @@ pub use crate::spool::SHUTDOWN_GRACE;
 
 use files::clock::now_ms;
 use files::disk::Disk;
-use files::layout::{Layout, exists};
+use files::layout::Layout;
 use files::progress::Progress;
 use files::users::{self, Person};
 use files::watch::{Changes, POLL};
@@ -54,12 +57,11 @@ use plan::{Exit, Order, RunKey};
 use queue::heartbeat::Repeater;
 use queue::mailbox::State;
 use queue::message::{Assignment, HostStatus, PING};
-use queue::reports::{Batch, End};
 use queue::submission;
 
 use crate::config::AgentConfig;
 use crate::shepherd;
-use crate::spool::{Kill, Orders, Spool, Work};
+use crate::spool::{self, Kill, Orders, Spool, Work};
 
 /// How often a supervisor that ended before it began is started again.
 const LAUNCHES_MAX: u32 = 3;
@@ -74,11 +76,19 @@ pub(crate) enum Dir {
 }
 
 /// What the agent knows of a run in its spool.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Local {
+    /// The run whose directory it has: itself, or the first of its series.
+    first: RunKey,
+    /// Set while it is the latest run of an open series.
+    series: Option<Box<series::Series>>,
+    /// The next run of its series has begun.
+    has_successor: bool,
     launches: u32,
-    /// When this agent last started a shepherd for it.
+    /// When this agent last started a shepherd for it, or saw it begin in a series.
     launched: Option<Instant>,
+    /// The start of a run that has followed another in a series.
+    started_ms: Option<i64>,
     start_reported: bool,
     /// The name of the report with its end.
     end_report: Option<String>,
@@ -89,6 +99,25 @@ struct Local {
     /// Those that this agent has written into its directory.
     amendments: plan::slurm::Amendments,
     exit: Option<Exit>,
+}
+
+impl Local {
+    fn new(first: RunKey) -> Local {
+        Local {
+            first,
+            series: None,
+            has_successor: false,
+            launches: 0,
+            launched: None,
+            started_ms: None,
+            start_reported: false,
+            end_report: None,
+            lane: None,
+            orders: None,
+            amendments: Default::default(),
+            exit: None,
+        }
+    }
 }
 
 /// A run whose owner the user database does not know at the moment.
@@ -116,6 +145,8 @@ pub(crate) struct Agent {
     lease: Option<Lease>,
     /// When each run that is offered ahead was first seen.
     ahead_since: BTreeMap<RunKey, Instant>,
+    /// When the last report was sent.
+    reported: Instant,
     /// The last submission that was read, with its digest. The tasks of an array share it.
     submission: Option<(String, files::disk::Found)>,
     deferred: BTreeMap<RunKey, Deferred>,
@@ -137,8 +168,11 @@ pub(crate) struct Agent {
 impl Agent {
     /// Takes up what the spool knows. The first step has to scan.
     pub fn open(config: AgentConfig, layout: Layout, disk: Disk, spool: Spool) -> Result<Agent> {
-        let runs: BTreeMap<RunKey, Local> =
-            spool.runs()?.into_iter().map(|key| (key, Local::default())).collect();
+        let resume = |first: RunKey| {
+            let series = Some(Box::new(series::Series::resume(&spool.dir(first))?));
+            Ok((first, Local { series, ..Local::new(first) }))
+        };
+        let runs: BTreeMap<RunKey, Local> = spool.runs()?.into_iter().map(resume).collect::<Result<_>>()?;
         if !runs.is_empty() {
             tracing::info!(runs = runs.len(), "runs found in the spool");
         }
@@ -159,6 +193,7 @@ impl Agent {
             failover: FailoverFile::default(),
             lease: None,
             ahead_since,
+            reported: Instant::now(),
             submission,
             deferred,
             beat,
@@ -183,6 +218,7 @@ impl Agent {
         if !self.inbox.is_known() {
             return Ok(POLL);
         }
+        self.follow_series(launch)?;
         if let Some(pending) = pending {
             self.recover(pending)?;
             self.is_recovered = true;
@@ -191,7 +227,6 @@ impl Agent {
         let taken = self.take_offers()?;
         let mut next = self.report(taken.clone(), changes.scan)?;
         if !taken.is_empty() {
-            self.sync_names(&self.layout.reports())?;
             // After the report: see `master::offers`.
             self.inbox.read_mailbox()?;
             if !self.inbox.is_known() {
@@ -224,17 +259,39 @@ impl Agent {
         if !over.is_empty() {
             self.sync_names(&self.inbox.dir)?;
         }
-        over.into_iter().try_for_each(|key| self.forget(key))?;
+        self.forget(&over)?;
         self.deferred.retain(|key, _| self.inbox.has(*key));
         self.ahead_since.retain(|key, _| self.inbox.has(*key));
         self.submission.take_if(|_| self.runs.is_empty());
         Ok(())
     }
 
-    fn forget(&mut self, key: RunKey) -> Result<()> {
-        self.spool.forget(&self.disk, key)?;
-        self.runs.remove(&key);
-        Ok(())
+    /// A directory goes with the last of its runs.
+    fn forget(&mut self, keys: &[RunKey]) -> Result<()> {
+        let mut dirs: BTreeSet<RunKey> =
+            keys.iter().filter_map(|key| self.runs.remove(key)).map(|local| local.first).collect();
+        self.runs.values().for_each(|local| _ = dirs.remove(&local.first));
+        dirs.into_iter().try_for_each(|first| self.spool.forget(&self.disk, first))
+    }
+
+    fn dir(&self, key: RunKey) -> PathBuf {
+        self.spool.dir(self.runs.get(&key).map_or(key, |local| local.first))
+    }
+
+    /// When a run was started, if it was.
+    fn started(&self, key: RunKey) -> Result<Option<i64>> {
+        match self.runs.get(&key).and_then(|local| local.started_ms) {
+            None => spool::read_started(&self.dir(key)),
+            known => Ok(known),
+        }
+    }
+
+    /// How a run has ended, if it has.
+    fn exit(&self, key: RunKey) -> Result<Option<Exit>> {
+        match self.runs.get(&key).and_then(|local| local.exit.clone()) {
+            None => spool::read_exit(&self.dir(key), key),
+            known => Ok(known),
+        }
     }
 
     /// False during the pause of a run that waits for the user database.
@@ -242,8 +299,8 @@ impl Agent {
         self.deferred.get(&key).is_none_or(|deferred| deferred.tried.elapsed() >= POLL)
     }
 
-    /// Puts a run into the spool; what can't be run is put there as ended.
-    fn accept(&mut self, assignment: Assignment) -> Result<()> {
+    /// Puts a run into the spool; what can't be run is put there as ended. With `may_lead`, a task of an array opens a series.
+    fn accept(&mut self, assignment: Assignment, may_lead: bool) -> Result<()> {
         let key = assignment.key;
         if self.inbox.has_order(key, Order::Kill) {
             return self.end_here(key, &refused(0, "deleted before it began".to_owned()));
@@ -252,15 +309,19 @@ impl Agent {
             return self.end_here(key, &shepherd::unbegun_at_shutdown());
         }
         let Some(owner) = self.owner(key, assignment.uid) else { return Ok(()) };
-        match owner.and_then(|owner| self.prepare(assignment, owner)) {
-            Ok((work, script)) => self.spool.add(&self.disk, key, &work, &script)?,
+        let pattern = may_lead.then(|| assignment.clone());
+        let (work, script) = match owner.and_then(|owner| self.prepare(assignment, owner)) {
+            Ok(prepared) => prepared,
             Err(error @ (Error::Format { .. } | Error::Newer { .. } | Error::Config(_))) => {
                 tracing::warn!(run = %key, %error, "can't be run here");
                 return self.end_here(key, &refused(failed::BEFORE_JOB, error.to_string()));
             }
             Err(error) => return Err(error),
-        }
-        self.runs.insert(key, Local { orders: Some(Orders::default()), ..Local::default() });
+        };
+        self.spool.add(&self.disk, key, &work, &script)?;
+        let open = |pattern| series::Series::open(&self.spool.dir(key), pattern).map(Box::new);
+        let series = pattern.filter(|_| work.spec.array.is_some()).map(open).transpose()?;
+        self.runs.insert(key, Local { series, orders: Some(Orders::default()), ..Local::new(key) });
         Ok(())
     }
 
@@ -332,6 +393,9 @@ impl Agent {
 
     /// Copies the master's orders into the run's directory, where its shepherd finds them.
     fn pass_orders(&mut self, key: RunKey) -> Result<()> {
+        if !self.settle_series(key)? {
+            return Ok(());
+        }
         let Some(local) = self.runs.get_mut(&key).filter(|local| local.exit.is_none()) else { return Ok(()) };
         let has = |order| self.inbox.has_order(key, order);
         let withdrawn = (!self.inbox.has(key)).then_some(Kill::Now);
@@ -340,10 +404,10 @@ impl Agent {
             evict: has(Order::Evict),
             suspend: has(Order::Suspend),
         };
-        let dir = self.spool.dir(key);
+        let dir = self.spool.dir(local.first);
         // The amendments first: the grace time of a preemption must be there when the shepherd sees the order.
         if let Some(amendments) = self.inbox.amendments(key).filter(|new| **new != local.amendments) {
-            crate::spool::write_amendments(&self.disk, &dir, amendments)?;
+            spool::write_amendments(&self.disk, &dir, amendments)?;
             local.amendments.clone_from(amendments);
         }
         orders.write(&self.disk, &dir, local.orders.unwrap_or_else(|| Orders::read(&dir)))?;
@@ -352,72 +416,49 @@ impl Agent {
     }
 
     fn look_after(&mut self, key: RunKey, launch: &mut dyn Launch) -> Result<()> {
-        let Some(local) = self.runs.get_mut(&key) else { return Ok(()) };
-        if local.exit.is_none() {
-            local.exit = self.spool.exit(key)?;
+        let Some(local) = self.runs.get(&key).filter(|local| local.exit.is_none()) else { return Ok(()) };
+        let dir = self.spool.dir(local.first);
+        // In this order, because a shepherd writes its exit record before it ends.
+        let lives = launch.lives(local.first, &dir)?;
+        if let Some(exit) = spool::read_exit(&dir, key)? {
+            self.runs.entry(key).and_modify(|local| local.exit = Some(exit));
+            return Ok(());
         }
-        if local.exit.is_none() && !launch.lives(key, &self.spool.dir(key))? {
-            // The shepherd may have written its exit record between the two checks.
-            local.exit = self.spool.exit(key)?;
-            if local.exit.is_none() {
-                if let Some(started_ms) = self.spool.started(key)? {
-                    tracing::warn!(run = %key, "its supervisor vanished: lost");
-                    orphans::clean_up(&self.spool.dir(key));
-                    let exit = Exit::lost(
-                        Some(started_ms),
-                        now_ms(),
-                        "the supervisor vanished without an exit record".into(),
-                    );
-                    self.spool.set_exit(&self.disk, key, &exit)?;
-                } else if self.inbox.state(key) == Some(&State::Recalled) || !self.inbox.has(key) {
-                    self.spool.set_exit(&self.disk, key, &Exit::returned(now_ms()))?;
-                } else if self.is_closing {
-                    self.spool.set_exit(&self.disk, key, &shepherd::unbegun_at_shutdown())?;
-                } else if local.launches >= LAUNCHES_MAX {
-                    let reason = format!("the supervisor didn't begin in {LAUNCHES_MAX} tries");
-                    self.spool.set_exit(&self.disk, key, &refused(failed::BEFORE_JOB, reason))?;
-                } else {
+        if lives {
+            return Ok(());
+        }
+        let exit = match self.started(key)? {
+            // Its series has just ended, perhaps with another run. The next round finds out.
+            Some(_) if local.series.is_some() => return Ok(()),
+            Some(started_ms) => {
+                tracing::warn!(run = %key, "its supervisor vanished: lost");
+                orphans::clean_up(&dir);
+                self.disk.remove(&self.layout.series_lock(&self.config.hostname, local.first))?;
+                Exit::lost(
+                    Some(started_ms),
+                    now_ms(),
+                    "the supervisor vanished without an exit record".into(),
+                )
+            }
+            None if self.inbox.state(key).is_none_or(|state| *state == State::Recalled) => {
+                Exit::returned(now_ms())
+            }
+            None if self.is_closing => shepherd::unbegun_at_shutdown(),
+            None if local.launches >= LAUNCHES_MAX => {
+                refused(failed::BEFORE_JOB, format!("the supervisor didn't begin in {LAUNCHES_MAX} tries"))
+            }
+            None => {
+                self.runs.entry(key).and_modify(|local| {
                     local.launches += 1;
                     local.launched = Some(Instant::now());
-                    if let Err(error) = launch.launch(key, &self.spool.dir(key)) {
-                        tracing::error!(%error, run = %key, "can't start the supervisor");
-                    }
+                });
+                if let Err(error) = launch.launch(key, &dir) {
+                    tracing::error!(%error, run = %key, "can't start the supervisor");
                 }
-                local.exit = self.spool.exit(key)?;
+                return Ok(());
             }
-        }
-        Ok(())
-    }
-
-    /// Reports the runs that are taken, have begun or are over. Returns when there may be something to report next.
-    fn report(&mut self, taken: Vec<RunKey>, verify: bool) -> Result<Duration> {
-        let (dir, host) = (self.layout.reports(), &self.config.hostname);
-        let after = Duration::from_millis(self.config.report_start_after_ms);
-        let (mut batch, mut next) = (Batch { taken, ..Batch::default() }, POLL);
-        for (&key, local) in self.runs.iter_mut().filter(|(key, _)| self.inbox.has(**key)) {
-            if let Some(exit) = local.exit.clone() {
-                // Sent again while the run is not withdrawn, because a crash of the storage may lose a report.
-                match &local.end_report {
-                    Some(name) if !verify || exists(&dir.join(name))? => {}
-                    _ => batch.ended.push(End { key, exit, is_vacant: local.is_vacant() }),
-                }
-            } else if !local.start_reported {
-                let early = local.launched.map_or(Duration::ZERO, |at| after.saturating_sub(at.elapsed()));
-                let started = if early.is_zero() { self.spool.started(key)? } else { None };
-                match started {
-                    None => next = next.min(if early.is_zero() { after } else { early }),
-                    Some(at_ms) => batch.started.push((key, at_ms)),
-                }
-                local.start_reported = started.is_some();
-            }
-        }
-        if batch != Batch::default() {
-            let name = batch.send(&self.disk, &dir, host)?;
-            for End { key, .. } in &batch.ended {
-                self.runs.entry(*key).or_default().end_report = Some(name.clone());
-            }
-        }
-        Ok(next)
+        };
+        self.end_here(key, &exit)
     }
 
     /// Starts the thread that repeats a heartbeat which is late for `period`. The agent's disk must count `progress`.

@@ -1,6 +1,6 @@
 //! Takes the runs that the mailbox offers, and finds out after a restart which ones were taken.
 //!
-//! 1. A run that is offered ahead is taken only in the place of a run of its lane, and in the report of that run's end. So
+//! 1. A run that is offered ahead begins only in the place of a run of its lane, and is in the report of that run's end. So
 //!    the host never has more runs than the master has planned (`every_job_ends_once_whatever_crashes_where`).
 //! 2. Such a run is returned if it finds no place in time (`tasks_behind_a_long_one_are_returned`).
 //! 3. After a boot, a run that was taken and has no exit record is lost, whatever else the spool says.
@@ -45,50 +45,55 @@ impl Agent {
     /// Makes the spool agree with what earlier agents have reported. The mailbox was read after `pending`.
     pub(super) fn recover(&mut self, pending: Batch) -> Result<()> {
         for End { key, exit, .. } in pending.ended {
-            if self.inbox.state(key).is_some() && self.spool.exit(key)?.is_none() {
+            if self.inbox.state(key).is_some() && self.exit(key)?.is_none() {
                 self.end_here(key, &exit)?;
             }
         }
         let (reported, mut taken) = (BTreeSet::from_iter(pending.taken), Vec::new());
         let listed: Vec<_> = self.inbox.offered().map(|(key, state)| (key, *state == State::Taken)).collect();
         for (key, is_journaled) in listed {
-            let is_taken = is_journaled || reported.contains(&key) || self.spool.started(key)?.is_some();
+            let is_taken = is_journaled || reported.contains(&key) || self.started(key)?.is_some();
             match (self.runs.contains_key(&key), is_taken) {
-                _ if self.spool.exit(key)?.is_some() => {}
+                _ if self.exit(key)?.is_some() => {}
                 (true, true) => taken.push(key),
-                (true, false) => self.forget(key)?,
+                (true, false) => self.forget(&[key])?,
                 (false, true) => self.end_here(key, &missing())?,
                 (false, false) => {}
             }
         }
-        let assume_start = |key: &RunKey| match self.spool.started(*key)? {
-            None => spool::write_started(&self.disk, &self.spool.dir(*key), now_ms(), false),
+        let assume_start = |key: &RunKey| match self.started(*key)? {
+            None => spool::write_started(&self.disk, &self.dir(*key), now_ms(), false),
             Some(_) => Ok(()),
         };
         self.spool.after_boot(&self.disk, || taken.iter().try_for_each(assume_start))
     }
 
-    /// Records the end of a run that has no shepherd.
+    /// Records the end of a run that has no shepherd. One without a directory gets none: its report is its record.
     pub(super) fn end_here(&mut self, key: RunKey, exit: &Exit) -> Result<()> {
-        match self.runs.contains_key(&key) {
-            true => self.spool.set_exit(&self.disk, key, exit)?,
-            false => self.spool.add_ended(&self.disk, key, exit)?,
+        if self.runs.contains_key(&key) {
+            spool::write_exit(&self.disk, &self.dir(key), key, exit, true)?;
         }
-        self.runs.entry(key).or_default().exit = Some(exit.clone());
+        self.runs.entry(key).or_insert_with(|| Local::new(key)).exit = Some(exit.clone());
         Ok(())
     }
 
     /// Puts the offered runs that may begin into the spool, and returns them. It ends those that never will.
     pub(super) fn take_offers(&mut self) -> Result<Vec<RunKey>> {
-        let is_new =
-            |(key, _): &(RunKey, &State<Box<Offer>>)| !self.runs.contains_key(key) && self.is_due(*key);
+        let queued: BTreeSet<RunKey> = self.queued_in_series().collect();
+        let is_new = |(key, _): &(RunKey, &State<Box<Offer>>)| {
+            !self.runs.contains_key(key) && !queued.contains(key) && self.is_due(*key)
+        };
         let mut new: Vec<_> =
             self.inbox.offered().filter(is_new).map(|(key, state)| (key, state.clone())).collect();
         if new.is_empty() || !self.begin_lease()? {
             return Ok(Vec::new());
         }
         new.sort_by_key(|(_, state)| if let State::Offered(offer) = state { offer.turn } else { None });
-        let (mut taken, wait) = (Vec::new(), Duration::from_millis(self.config.ahead_wait_ms));
+        let has_series = version::allows(self.layout.root(), version::SCHEDULER_6)?;
+        let wait = Duration::from_millis(self.config.ahead_wait_ms);
+        let mut taken = Vec::new();
+        // The lanes in which a run waits for a place. No later one may pass it.
+        let mut blocked = BTreeSet::new();
         for (key, state) in new {
             let Offer { assignment, lane, turn } = match state {
                 State::Offered(offer) => *offer,
@@ -105,6 +110,11 @@ impl Agent {
             if turn.is_some() && !self.inbox.has_order(key, Order::Kill) {
                 predecessor = self.vacancy(lane.as_deref()).filter(|_| !self.is_closing);
                 if predecessor.is_none() {
+                    let may_queue = !blocked.contains(&lane) && self.inbox.is_unchanged(key);
+                    if may_queue && self.queue_in_series(lane.as_deref(), &assignment) {
+                        continue;
+                    }
+                    blocked.insert(lane);
                     let since = *self.ahead_since.entry(key).or_insert_with(Instant::now);
                     if self.is_closing || since.elapsed() >= wait {
                         self.end_here(key, &Exit::returned(now_ms()))?;
@@ -112,7 +122,8 @@ impl Agent {
                     continue;
                 }
             }
-            self.accept(assignment)?;
+            let may_lead = has_series && assignment.rerun && predecessor.is_some();
+            self.accept(assignment, may_lead)?;
             let Some(local) = self.runs.get_mut(&key).filter(|local| local.exit.is_none()) else { continue };
             local.lane = lane;
             taken.push(key);
@@ -120,7 +131,7 @@ impl Agent {
                 predecessor.lane = None;
             }
         }
-        Ok(taken)
+        self.feed_series().map(|()| taken)
     }
 
     /// Sets the lease for the runs that are taken next. False while the master has marked this host as down.

@@ -46,7 +46,7 @@ fn kill_all(dir: &Path, work: &Work) {
     while kill(dir, work.person.uid) > 0 && begun.elapsed() < 2 * KILL_WITHIN {
         std::thread::sleep(KILL_PAUSE);
     }
-    cgroup::remove(work);
+    cgroup::remove(dir, work);
 }
 
 /// Kills the processes of the user `uid` that have the run's directory in their environment, and returns their number.

@@ -124,7 +124,9 @@ fn log_failed_order(dir: &Path, result: Result<()>) {
 }
 
 fn is_running(dir: &Path) -> bool {
-    matches!(spool::read_exit(dir), Ok(None)) && spool::is_locked(dir).unwrap_or(false)
+    let key = spool::latest_run(dir).ok().flatten();
+    key.is_some_and(|key| matches!(spool::read_exit(dir, key), Ok(None)))
+        && spool::is_locked(dir).unwrap_or(false)
 }
 
 fn wait_for_jobs(mut runs: Vec<PathBuf>, begun: Instant, grace: Duration) -> Result<()> {

@@ -44,10 +44,11 @@ struct Publisher {
 impl Publisher {
     fn step(&mut self, spool: &Spool, dir: &Path) -> Result<()> {
         let mut runs = OfHost::new();
-        for key in spool.runs()? {
+        for dir in spool.runs()?.into_iter().map(|first| spool.dir(first)) {
             // A crash of the host can damage the file, and that run is over then.
-            let live = sealed::read_json::<Live>(USAGE, &spool.dir(key).join(FILE)).ok().flatten();
-            runs.extend(live.map(|live| (key.to_string(), live)));
+            if let Ok(Some(live)) = sealed::read_json::<Live>(USAGE, &dir.join(FILE)) {
+                runs.extend(crate::spool::latest_run(&dir)?.map(|key| (key.to_string(), live)));
+            }
         }
         let since =
             |run: &String| (run.clone(), self.first_seen.get(run).copied().unwrap_or_else(Instant::now));

@@ -1,6 +1,7 @@
 //! Carries out the effects of records. Each is idempotent, because a crash may repeat it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 use files::clock::now_ms;
 use files::{Result, disk};
@@ -11,17 +12,22 @@ use plan::{Effect, Job, JobId, Run, RunKey};
 use queue::grant::Grant;
 use queue::mailbox;
 use queue::message::{Assignment, LOCK_SUFFIX, QueueView};
-use queue::paths::QueuePaths;
+use queue::paths::{QueuePaths, SERIES_SUFFIX};
 
 use super::Master;
+
+fn run_named(lock: &str, suffix: &str) -> Option<RunKey> {
+    lock.strip_suffix(suffix)?.parse().ok()
+}
 
 impl Master {
     /// The mailboxes come last. So each is replaced once, and a run is fenced before its task's next run is offered.
     pub(super) fn carry_out(&mut self, effects: Vec<Effect>) -> Result<()> {
         let mut mailboxes = BTreeSet::new();
+        let mut fenced: BTreeMap<String, Vec<RunKey>> = BTreeMap::new();
         for effect in effects {
             match effect {
-                Effect::Fence(key, host) => self.fence(key, &host)?,
+                Effect::Fence(key, host) => fenced.entry(host).or_default().push(key),
                 Effect::Drop(job) => self.cleanup.ended.push(job),
                 Effect::Assign(_, host)
                 | Effect::Order(_, host, _)
@@ -29,6 +35,7 @@ impl Master {
                 | Effect::Refresh(host) => _ = mailboxes.insert(host),
             }
         }
+        fenced.iter().try_for_each(|(host, keys)| self.fence(host, keys))?;
         self.publish_mailboxes(mailboxes)
     }
 
@@ -58,15 +65,34 @@ impl Master {
         }
     }
 
-    /// Returns when the run can no longer start, and its processes can no longer change the filesystem.
+    /// Returns when some runs can no longer start on a host, and their processes can no longer change the filesystem.
     ///
-    /// The shepherd takes its lock and then reads the mailbox. This removes the run from the mailbox and then looks for
-    /// the lock, so at least one of the two sees the other.
-    fn fence(&mut self, key: RunKey, host: &str) -> Result<()> {
+    /// The shepherd takes its lock and then reads the mailbox. This removes the runs from the mailbox and then looks for
+    /// the locks, so at least one of the two sees the other.
+    fn fence(&self, host: &str, keys: &[RunKey]) -> Result<()> {
         self.prune_mailbox(host)?;
-        let lock = self.layout.run_lock(host, key);
-        contender::fence(&lock)?;
-        self.disk.remove(&lock)
+        // The series first, because one that closes gives its lock the name of its last run.
+        self.fence_ended_series(host)?;
+        keys.iter().try_for_each(|key| self.break_lock(&self.layout.run_lock(host, *key)))
+    }
+
+    /// Fences all series of a host that is down, and otherwise those of the jobs that have no run there any more.
+    fn fence_ended_series(&self, host: &str) -> Result<()> {
+        let names = disk::optional(disk::names(&self.layout.assign(host)))?.unwrap_or_default();
+        for first in names.iter().filter_map(|name| run_named(name, SERIES_SUFFIX)) {
+            let job = self.queue.jobs.get(&first.job);
+            if self.queue.down.contains(host)
+                || job.is_none_or(|job| !job.runs.values().any(|run| run.is_on(host)))
+            {
+                self.break_lock(&self.layout.series_lock(host, first))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn break_lock(&self, lock: &Path) -> Result<()> {
+        contender::fence(lock)?;
+        self.disk.remove(lock)
     }
 
     /// Removes what a crash kept from being removed: a master before us decided it and could not carry it out.
@@ -84,11 +110,16 @@ impl Master {
             // Before the listing, which must find the lock of each run that could still begin.
             self.prune_mailbox(&host)?;
             for name in disk::names(&dir)? {
-                match name.strip_suffix(LOCK_SUFFIX).and_then(|run| run.parse().ok()) {
-                    Some(key) if self.queue.live(key).is_some_and(|(_, run)| run.is_on(&host)) => {}
-                    Some(key) => self.fence(key, &host)?,
-                    None if name == mailbox::NAME => with_mailbox.push(host.clone()),
-                    None => self.handled.push(dir.join(name)),
+                if name == mailbox::NAME {
+                    with_mailbox.push(host.clone());
+                } else if run_named(&name, LOCK_SUFFIX).or(run_named(&name, SERIES_SUFFIX)).is_none() {
+                    self.handled.push(dir.join(name));
+                }
+            }
+            self.fence_ended_series(&host)?;
+            for key in disk::names(&dir)?.iter().filter_map(|name| run_named(name, LOCK_SUFFIX)) {
+                if self.queue.live(key).is_none_or(|(_, run)| !run.is_on(&host)) {
+                    self.break_lock(&self.layout.run_lock(&host, key))?;
                 }
             }
         }

@@ -54,7 +54,7 @@ use files::clock::{SteadyClock, now_ms};
 use files::disk::Disk;
 use files::layout::Layout;
 use files::rollback::Rollbacks;
-use files::watch::{Changes, POLL};
+use files::watch::{Changes, fallback};
 use files::{Error, Result, WarnOnce, sealed, version};
 use ha::failover::FailoverFile;
 use ha::hook::{self, Event};
@@ -245,14 +245,15 @@ impl Master {
 
     /// Whether more work is on its way, and no slot waits for the next round. That round can then serve a whole group.
     pub fn is_loaded(&self) -> bool {
-        self.last_submissions[0].is_some_and(|at| at.elapsed() < BURST_GAP)
-            || self.queue.all_runs().any(|(_, _, run)| run.is_ahead())
+        let is_burst = self.last_submissions[0].is_some_and(|at| at.elapsed() < BURST_GAP);
+        let newest_waits = self.queue.jobs.last_key_value().is_some_and(|(_, job)| job.runs.is_empty());
+        (is_burst && newest_waits) || self.queue.all_runs().any(|(_, _, run)| run.is_ahead())
     }
 
     /// The work that depends on time and not on changes.
     fn tick(&mut self) -> Result<()> {
         let now = Instant::now();
-        self.next_tick = now + POLL;
+        self.next_tick = now + fallback();
         self.clock.report_jump();
         if now >= self.next_announcement {
             self.announce()?;
@@ -388,8 +389,13 @@ impl Master {
         self.journal.append(&batch)?;
         self.tail += batch.len() as u64;
         let effects = std::mem::take(&mut self.effects);
+        let ends_a_job = effects.iter().any(|effect| matches!(effect, Effect::Drop(_)));
         self.carry_out(effects)?;
         self.ledger.write(batch.iter().filter_map(|record| Some(record.ledger()?.1)))?;
+        // A command that waits for a job also waits for its last line, and a mount reports a write when it is synced.
+        if ends_a_job {
+            self.ledger.sync()?;
+        }
         self.outbox.send(&self.settings.policy.mail, &self.config.hostname);
         std::mem::take(&mut self.handled).iter().try_for_each(|path| self.discard(path))
     }

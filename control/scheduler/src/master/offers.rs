@@ -14,39 +14,62 @@ use std::time::{Duration, Instant};
 
 use files::clock::now_ms;
 use files::{Error, Result, disk};
-use plan::{Exit, Job, Lane, NewJob, Order, Phase, Record, Run, RunKey, planner};
+use plan::{Effect, Exit, Job, Lane, NewJob, Order, Phase, Record, Run, RunKey, planner};
 use queue::mailbox::{Entry, Mailbox, Offer, Stamp, State, lane_name};
 use queue::paths::QueuePaths;
 
 use super::Master;
+use crate::config::SHORT;
 
-/// A run that takes less is short.
-const SHORT_MS: i64 = 1_000;
 /// So many short runs in a row let the master expect the next one to be short.
 const STREAK_MIN: u32 = 3;
 /// A streak ends after this time without another short run.
 const STREAK_KEPT: Duration = Duration::from_secs(2);
+/// A short run has the work of this time behind it, which outlasts the pause between two reports of its host.
+const AHEAD_FOR: Duration = Duration::from_secs(1);
+/// The most runs behind one short run.
+const DEPTH_MAX: u32 = 128;
+/// The runs behind one that is not rerunnable. Its host reports each of those before it begins.
+const DEPTH_UNLESS_RERUNNABLE: u32 = 4;
+
+#[derive(Debug, Clone, Copy)]
+struct Streak {
+    count: u32,
+    last_end: Instant,
+    /// A moving average of the runs' durations.
+    duration: Duration,
+}
 
 /// The jobs whose recent runs were short, by uid and job name.
 #[derive(Debug, Default)]
-pub(super) struct Streaks(HashMap<(u32, String), (u32, Instant)>);
+pub(super) struct Streaks(HashMap<(u32, String), Streak>);
 
 impl Streaks {
     /// Notes the end of a run.
     pub fn note(&mut self, new: &NewJob, exit: &Exit) {
         let Some(started_ms) = exit.started_ms else { return };
         let siblings = (new.uid, new.name.clone());
-        let before = self.0.remove(&siblings).map_or(0, |(count, _)| count);
-        if exit.failed == 0 && exit.ended_ms.saturating_sub(started_ms) < SHORT_MS {
-            self.0.insert(siblings, (before.saturating_add(1), Instant::now()));
+        let before = self.0.remove(&siblings);
+        let own = between(started_ms, exit.ended_ms);
+        if exit.failed == 0 && own < SHORT {
+            let count = before.map_or(1, |streak| streak.count.saturating_add(1));
+            let duration = before.map_or(own, |streak| (streak.duration * 3 + own) / 4);
+            self.0.insert(siblings, Streak { count, last_end: Instant::now(), duration });
         }
     }
 
-    fn is_short(&self, job: &Job, run: &Run, now_ms: i64) -> bool {
-        let streak = || self.0.get(&(job.new.uid, job.new.name.clone()));
-        (run.phase == Phase::Transferring || now_ms.saturating_sub(run.since_ms) < SHORT_MS)
-            && streak().is_some_and(|(count, _)| *count >= STREAK_MIN)
+    /// How many runs to offer behind one. That is none unless it is expected to be short.
+    fn depth(&self, job: &Job, run: &Run, now_ms: i64) -> usize {
+        let is_young = run.phase == Phase::Transferring || between(run.since_ms, now_ms) < SHORT;
+        let streak = is_young.then(|| self.0.get(&(job.new.uid, job.new.name.clone()))).flatten();
+        let Some(streak) = streak.filter(|streak| streak.count >= STREAK_MIN) else { return 0 };
+        let most = if run.allocation.rerun { DEPTH_MAX } else { DEPTH_UNLESS_RERUNNABLE };
+        1 + AHEAD_FOR.div_duration_f64(streak.duration).min(f64::from(most - 1)) as usize
     }
+}
+
+fn between(earlier_ms: i64, later_ms: i64) -> Duration {
+    Duration::from_millis(later_ms.saturating_sub(earlier_ms).max(0).unsigned_abs())
 }
 
 impl Master {
@@ -58,15 +81,15 @@ impl Master {
         planner::recall_all(self.world()).map_or(Ok(()), |record| self.decide(record))
     }
 
-    /// Offers runs behind the short ones, and revokes such offers where a queue has closed.
+    /// Offers runs behind the short ones, and revokes those that are no longer right.
     pub(super) fn plan_ahead(&mut self) -> Result<()> {
         planner::recalls(self.world()).map_or(Ok(()), |record| self.decide(record))?;
-        self.streaks.0.retain(|_, (_, last)| last.elapsed() < STREAK_KEPT);
+        self.streaks.0.retain(|_, streak| streak.last_end.elapsed() < STREAK_KEPT);
         if self.streaks.0.is_empty() {
             return Ok(());
         }
         let now_ms = now_ms();
-        let offers = planner::ahead(self.world(), |job, run| self.streaks.is_short(job, run, now_ms));
+        let offers = planner::ahead(self.world(), |job, run| self.streaks.depth(job, run, now_ms));
         offers.into_iter().try_for_each(|record| self.decide(record))
     }
 
@@ -154,8 +177,12 @@ impl Master {
         }
         self.commit()?;
         self.take_all_reports_of(&offers.into_iter().map(|(_, host, _)| host).collect())?;
-        untaken(self)
-            .into_iter()
-            .try_for_each(|(key, host, _)| self.end_run(key, &host, Exit::returned(now_ms())))
+        for (key, host, _) in untaken(self) {
+            // A series begins its runs before its host reports them.
+            let may_have_begun = self.queue.live(key).is_some_and(|(_, run)| run.allocation.rerun);
+            self.effects.extend(may_have_begun.then(|| Effect::Fence(key, host.clone())));
+            self.end_run(key, &host, Exit::returned(now_ms()))?;
+        }
+        Ok(())
     }
 }

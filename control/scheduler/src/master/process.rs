@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use files::layout::Layout;
 use files::names::check_host_name;
-use files::watch::{Changes, Interest, POLL, Watch};
+use files::watch::{Changes, Interest, POLL, Watch, fallback};
 use files::{At, Error, Result, Stop, WarnOnce, shown};
 use ha::attributes::Reach;
 use ha::contender::Contender;
@@ -33,7 +33,7 @@ pub(super) const LOCK_POLL: Duration = Duration::from_millis(100);
 /// How long a master that has stepped down leaves the lock to the others.
 const STEP_DOWN_PAUSE: Duration = Duration::from_secs(3);
 /// Under load, the rounds begin this far apart, so that each commits a group of decisions.
-const GROUP_EVERY: Duration = Duration::from_millis(40);
+const GROUP_EVERY: Duration = Duration::from_millis(20);
 
 /// Runs the master until `stop` is set. While another master is active, it stands by.
 ///
@@ -170,7 +170,7 @@ fn lead(
         if !more && master.is_loaded() {
             stop.wait(GROUP_EVERY.saturating_sub(begun.elapsed()));
         }
-        changes = watch.wait(if more { Duration::ZERO } else { POLL }, &lost);
+        changes = watch.wait(if more { Duration::ZERO } else { fallback() }, &lost);
     }
     master.close()
 }

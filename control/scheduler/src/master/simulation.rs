@@ -31,6 +31,7 @@ use queue::{claims, inbox, recover};
 use crate::agent::{Agent, Launch};
 use crate::config::AgentConfig;
 use crate::master::Master;
+use crate::series::{self, Succession};
 use crate::spool::{self, Spool};
 
 const SLOTS: u32 = 3;
@@ -76,7 +77,8 @@ impl Faults for Crasher {
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum JobState {
     Fresh,
-    Running,
+    /// With the run, which in a series need not be the first.
+    Running(RunKey),
 }
 
 /// Supervisors and their jobs, and what an omniscient onlooker notes of them.
@@ -86,6 +88,8 @@ struct Shepherds {
     started: BTreeMap<RunKey, u32>,
     /// Tasks that came to an end with status 0 or 1, or lost without a right to be run again.
     done: BTreeSet<(JobId, TaskId)>,
+    /// The runs that have followed another in a series.
+    followers: BTreeSet<RunKey>,
     /// The runs that a power failure has hit between their taking and their start. They may be accounted as lost.
     hit: BTreeSet<RunKey>,
     healed: bool,
@@ -136,9 +140,34 @@ impl Shepherds {
         })
     }
 
+    fn running(&self) -> impl Iterator<Item = RunKey> {
+        self.live
+            .values()
+            .filter_map(|(state, _)| if let JobState::Running(key) = state { Some(*key) } else { None })
+    }
+
+    /// A power failure can erase all traces of such a run, so that it begins again under its name.
+    fn may_be_unheard(&self, key: RunKey) -> bool {
+        self.followers.contains(&key) && self.hit.contains(&key)
+    }
+
+    fn begin(&mut self, first: RunKey, key: RunKey, dir: PathBuf) {
+        let task = (key.job, key.task);
+        *self.started.entry(key).or_default() += 1;
+        assert!(self.started[&key] == 1 || self.may_be_unheard(key), "{key} was started twice");
+        assert!(!self.done.contains(&task), "{key} was started after its task was over");
+        self.live.remove(&first);
+        self.judge_start(key);
+        self.succeeded.remove(&task);
+        self.live.insert(first, (JobState::Running(key), dir));
+        let running = Vec::from_iter(self.running());
+        assert!(running.len() <= usize::try_from(SLOTS).unwrap(), "more jobs than slots: {running:?}");
+        let tasks: BTreeSet<_> = running.iter().map(|k| (k.job, k.task)).collect();
+        assert_eq!(tasks.len(), running.len(), "a task runs twice at a time: {running:?}");
+    }
+
     fn judge_start(&self, key: RunKey) {
-        let running = self.live.iter().filter(|(_, (state, _))| *state == JobState::Running);
-        let running: Vec<_> = running.map(|(key, _)| (key.job, key.task)).collect();
+        let running: Vec<_> = self.running().map(|key| (key.job, key.task)).collect();
         let is_singleton = |job: &JobId| self.jobs[job].waits.conditions.singleton;
         assert!(
             !is_singleton(&key.job) || !running.iter().any(|(job, _)| is_singleton(job)),
@@ -159,8 +188,12 @@ impl Shepherds {
         if keys.is_empty() {
             return;
         }
-        let key = keys[rng.usize(..keys.len())];
-        let (life, dir) = self.live[&key].clone();
+        let first = keys[rng.usize(..keys.len())];
+        let (life, dir) = self.live[&first].clone();
+        let key = if let JobState::Running(key) = life { key } else { first };
+        if series::is_asked_to_close(&dir) || (!self.healed && rng.u64(..12) == 0) {
+            series::close(&dir).unwrap();
+        }
         let disk = Disk::default();
         let killed = dir.join("kill").exists();
         let task = (key.job, key.task);
@@ -168,35 +201,29 @@ impl Shepherds {
         let own_ms = now_ms() + 10_000 * i64::from(key.run);
         match life {
             JobState::Fresh => {
-                if spool::read_exit(&dir).unwrap().is_some() || spool::read_started(&dir).unwrap().is_some() {
+                if spool::read_exit(&dir, key).unwrap().is_some()
+                    || spool::read_started(&dir).unwrap().is_some()
+                {
                     self.live.remove(&key);
                 } else if killed {
-                    spool::write_exit(&disk, &dir, &Exit { ended_ms: now_ms(), ..Exit::default() }, false)
-                        .unwrap();
+                    spool::write_exit(
+                        &disk,
+                        &dir,
+                        key,
+                        &Exit { ended_ms: now_ms(), ..Exit::default() },
+                        false,
+                    )
+                    .unwrap();
                     self.live.remove(&key);
                 } else if !self.healed && rng.u64(..12) == 0 {
                     self.live.remove(&key);
                 } else {
                     spool::write_started(&disk, &dir, own_ms, false).unwrap();
-                    let times = self.started.entry(key).or_default();
-                    *times += 1;
-                    assert_eq!(*times, 1, "{key} was started twice");
-                    assert!(!self.done.contains(&task), "{key} was started after its task was over");
-                    self.judge_start(key);
-                    self.succeeded.remove(&task);
-                    self.live.insert(key, (JobState::Running, dir));
-                    let running = self.live.iter().filter(|(_, (l, _))| *l == JobState::Running);
-                    let running: Vec<_> = running.map(|(k, _)| *k).collect();
-                    assert!(
-                        running.len() <= usize::try_from(SLOTS).unwrap(),
-                        "more jobs than slots: {running:?}"
-                    );
-                    let tasks: BTreeSet<_> = running.iter().map(|k| (k.job, k.task)).collect();
-                    assert_eq!(tasks.len(), running.len(), "a task runs twice at a time: {running:?}");
+                    self.begin(first, key, dir);
                 }
             }
-            JobState::Running => {
-                self.live.remove(&key);
+            JobState::Running(_) => {
+                self.live.remove(&first);
                 if !self.healed && rng.u64(..15) == 0 {
                     // The shepherd was killed: no word is left.
                     if !rerun.contains(&key.job) {
@@ -213,11 +240,18 @@ impl Shepherds {
                     exit_status: status,
                     ..Exit::default()
                 };
-                spool::write_exit(&disk, &dir, &exit, false).unwrap();
                 if (status != 99 && status != 100) || self.jobs[&key.job].slurm.is_some() {
                     self.done.insert(task);
                 }
                 self.succeeded.extend((status == 0).then_some(task));
+                let begun = series::successions(&dir).read().unwrap().len();
+                if let Some(&next) = series::queued(&dir).read().unwrap().get(begun) {
+                    series::note(&dir, &Succession { exit, next }).unwrap();
+                    self.followers.insert(next.key);
+                    return self.begin(first, next.key, dir);
+                }
+                series::close(&dir).unwrap();
+                spool::write_exit(&disk, &dir, key, &exit, false).unwrap();
             }
         }
     }
@@ -286,6 +320,12 @@ impl World {
         }
     }
 
+    /// Only a fence would stop a series.
+    fn may_be_down(&self) -> bool {
+        let dirs = spool::run_dirs(&self.dir.path().join("spool")).unwrap();
+        !self.shepherds.healed && !dirs.iter().any(|dir| dir.join("ends").exists())
+    }
+
     fn arm(&mut self, crasher: &Arc<Crasher>) {
         let (acts, salt) = (self.rng.u64(..60), self.rng.u64(..) >> 8);
         let acts = (!self.shepherds.healed && self.rng.u64(..4) != 0).then_some(acts);
@@ -299,7 +339,7 @@ impl World {
             self.master = crashed(Master::for_test(&self.layout, Disk::faulty(crasher)));
         }
         let (snapshot, cleanup) = (self.rng.u64(..12) == 0, self.rng.u64(..6) == 0);
-        let is_silent = !self.shepherds.healed && self.rng.u64(..10) == 0;
+        let is_silent = self.may_be_down() && self.rng.u64(..10) == 0;
         let Some(master) = &mut self.master else {
             self.crashes += 1;
             return;
@@ -345,7 +385,7 @@ impl World {
             return;
         };
         let master = Arc::new(Mutex::new(self.master.take()));
-        if !self.shepherds.healed && self.rng.u64(..6) == 0 {
+        if self.may_be_down() && self.rng.u64(..6) == 0 {
             let master = master.clone();
             let interlude = move || {
                 master.lock().take_if(|master| crashed(declare_down(master)).is_none());
@@ -369,20 +409,17 @@ impl World {
         self.agent = None;
         let spool = self.dir.path().join("spool");
         let mailbox = Mailbox::read(&self.layout.assign(HOST)).unwrap();
-        let running = std::mem::take(&mut self.shepherds.live)
-            .into_iter()
-            .filter(|(_, (state, _))| *state == JobState::Running);
-        let mut hit: Vec<RunKey> = running.map(|(key, _)| key).collect();
+        let mut hit: Vec<RunKey> = self.shepherds.running().collect();
+        hit.extend(self.shepherds.followers.iter().filter(|key| mailbox.runs.contains_key(key)));
+        self.shepherds.live.clear();
         for dir in spool::run_dirs(&spool).unwrap() {
             let key: RunKey = dir.file_name().unwrap().to_str().unwrap().parse().unwrap();
-            // A run that has ended before it began has no such file, and its record is synced.
+            // An earlier failure has damaged it, and the agent has synced its end.
             if spool::read_work(&dir).is_err() {
                 continue;
             }
             hit.extend(mailbox.runs.contains_key(&key).then_some(key));
-            for path in
-                ["work", "started", "exit"].map(|name| dir.join(name)).iter().filter(|path| path.exists())
-            {
+            for path in &files::disk::paths(&dir).unwrap() {
                 match self.rng.u64(..3) {
                     0 => std::fs::remove_file(path).unwrap(),
                     1 => std::fs::write(path, "").unwrap(),
@@ -592,6 +629,10 @@ impl World {
                 *count = found;
             }
         }
+        for key in self.shepherds.followers.iter().filter(|key| self.shepherds.may_be_unheard(**key)) {
+            lines.remove(&(key.job.0, key.task.0));
+            runs.remove(&(key.job.0, key.task.0));
+        }
         assert_eq!(lines, runs, "accounting lines and runs disagree");
         assert_eq!(Mailbox::read(&self.layout.assign(HOST)).unwrap().runs, Mailbox::default().runs);
         let found = recover::view(&self.layout).unwrap().queue;
@@ -609,12 +650,13 @@ impl World {
     }
 }
 
-fn play(seed: u64) -> (usize, usize, u32, u32) {
+fn play(seed: u64) -> (usize, usize, u32, u32, usize) {
     let mut world = World::new(seed);
     world.turmoil(450);
     world.heal();
     world.judge();
-    (world.accepted.len(), world.shepherds.started.len(), world.crashes, world.ahead)
+    let Shepherds { started, followers, .. } = world.shepherds;
+    (world.accepted.len(), started.len(), world.crashes, world.ahead, followers.len())
 }
 
 mod slow {
@@ -629,14 +671,17 @@ mod slow {
         let begin: u64 = 20_261_122;
         let seeds: u64 = std::env::var("BRICKYARD_SEEDS").ok().and_then(|s| s.parse().ok()).unwrap_or(10);
         let (mut jobs, mut runs, mut crashes, mut ahead) = (0, 0, 0, 0);
+        let mut followers = 0;
         for seed in begin..begin + seeds {
             let result = std::panic::catch_unwind(|| play(seed));
-            let Ok((j, r, c, a)) = result else { panic!("failed with BRICKYARD_SEED={seed}") };
+            let Ok((j, r, c, a, f)) = result else { panic!("failed with BRICKYARD_SEED={seed}") };
             jobs += j;
             runs += r;
             crashes += c;
             ahead += a;
+            followers += f as u64;
         }
+        assert!(followers > seeds, "only {followers} runs have followed another in a series");
         println!("{jobs} jobs, {runs} runs, {crashes} crashes, {ahead} steps with runs offered ahead");
         assert!(
             jobs.min(runs) as u64 > 10 * seeds && u64::from(crashes.min(ahead)) > 10 * seeds,

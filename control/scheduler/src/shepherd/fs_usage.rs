@@ -74,7 +74,10 @@ impl Mounts {
 pub(super) fn collect(work: &Work) -> Option<Box<FsUsage>> {
     let mounts = Mounts::read(work).inspect_err(|error| eprintln!("shepherd: {error}")).ok()?;
     let key = work.key;
-    let counts = mounts.ask(mounts.all.iter(), move |mount| take(mount, key)).into_iter();
+    total(mounts.ask(mounts.all.iter(), move |mount| take(mount, key)).into_iter())
+}
+
+pub(super) fn total(counts: impl Iterator<Item = FsUsage>) -> Option<Box<FsUsage>> {
     let total = counts.fold(FsUsage::default(), |total, usage| total.merge(usage, u64::saturating_add));
     Some(Box::new(total)).filter(|usage| usage.operations() > 0)
 }
@@ -98,10 +101,15 @@ fn in_time<'a, T: Send + 'static>(
         let left = ANSWERS_WITHIN.saturating_sub(begun.elapsed());
         match receiver.and_then(|receiver| receiver.recv_timeout(left).map_err(io::Error::other)?) {
             Ok(answer) => answers.push(answer),
-            Err(error) => eprintln!("shepherd: the job's I/O on {} is unknown: {error}", mount.display()),
+            Err(error) => tell(mount)(&error),
         }
     }
     answers
+}
+
+/// Logs that a mount has not answered.
+pub(super) fn tell(mount: &Path) -> impl Fn(&io::Error) {
+    |error| eprintln!("shepherd: the job's I/O on {} is unknown: {error}", mount.display())
 }
 
 fn is_same_cluster(mount: &Path, control: &Path) -> io::Result<bool> {
@@ -110,7 +118,7 @@ fn is_same_cluster(mount: &Path, control: &Path) -> io::Result<bool> {
 }
 
 /// Takes a task's counts from a mount.
-fn take(mount: &Path, key: RunKey) -> io::Result<FsUsage> {
+pub(super) fn take(mount: &Path, key: RunKey) -> io::Result<FsUsage> {
     let name = format!("{TOTALS_ATTRIBUTE}.{}.{}", key.job, key.task);
     let Some(totals) = get(mount, &name)? else { return Ok(FsUsage::default()) };
     get(mount, &format!("{name}.forget"))?;

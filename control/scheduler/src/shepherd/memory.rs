@@ -2,8 +2,8 @@
 //!
 //! The kernel's `ru_maxrss` of a reaped process includes the time before `exec`, as the shepherd and its second stage.
 //! Those need more memory than many jobs, so the value counts only if it exceeds theirs. Otherwise the shepherd uses
-//! samples of each process's high-water mark, taken often at first and then once a second
-//! (`the_memory_accounted_for_is_the_jobs`).
+//! samples of each process's high-water mark (`the_memory_accounted_for_is_the_jobs`). A job that ends before its first
+//! sample gets the kernel's value.
 //!
 //! The samples also enforce the memory limit of a Slurm job that has no cgroup. Slurm's `--mem` never counts address space,
 //! of which `srun` alone needs more than a small job has (`a_small_memory_limit_leaves_room_for_srun`).
@@ -26,8 +26,10 @@ use super::meter::Meter;
 const STAGE: &str = "stage ";
 /// What the stage may still take on between telling and becoming the job.
 const MARGIN_KIB: i64 = 512;
-/// The time between the first two samples. It doubles each time.
-const FIRST_GAP: Duration = Duration::from_millis(1);
+/// The time before the first sample. It doubles each time, up to a second.
+const FIRST_GAP: Duration = Duration::from_millis(100);
+/// The same if the samples enforce a limit.
+const FIRST_GAP_WITH_LIMIT: Duration = Duration::from_millis(1);
 
 fn kib(bytes: u64) -> i64 {
     (bytes >> 10).cast_signed()
@@ -115,8 +117,16 @@ pub(super) struct MemorySampler {
 impl MemorySampler {
     /// Nothing was seen yet. `dir` is the run's directory.
     pub fn new(dir: &Path, limit_bytes: Option<u64>) -> MemorySampler {
-        let (next, meter) = (Instant::now(), Meter::new(dir));
-        MemorySampler { seen_bytes: 0, next, gap: FIRST_GAP, limit_bytes, has_killed: false, meter }
+        let gap = if limit_bytes.is_some() { FIRST_GAP_WITH_LIMIT } else { FIRST_GAP };
+        let meter = Meter::new(dir);
+        MemorySampler {
+            seen_bytes: 0,
+            next: Instant::now() + gap,
+            gap,
+            limit_bytes,
+            has_killed: false,
+            meter,
+        }
     }
 
     /// What is known of a job without a cgroup.
@@ -155,6 +165,9 @@ impl MemorySampler {
 
     /// What is accounted for, where the kernel says `kernel_kib` of all that were waited for.
     pub fn verdict(&self, kernel_kib: i64, words: &Words) -> i64 {
+        if self.seen_bytes == 0 {
+            return kernel_kib;
+        }
         judge(kernel_kib, own().max(words.stage_kib().unwrap_or(0)), kib(self.seen_bytes))
     }
 }

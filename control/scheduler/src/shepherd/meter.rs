@@ -23,8 +23,9 @@ use super::processes;
 
 const FIRST_REPORT_AFTER: Duration = Duration::from_secs(2);
 const REPORT_EVERY: Duration = Duration::from_secs(4);
-/// The I/O of the reporting threads that have ended. The kernel counts it together with that of ended children.
-static REPORTERS_IO: AtomicU64 = AtomicU64::new(0);
+/// The I/O of the earlier runs of the series, and of the reporting threads that have ended. The kernel counts it together
+/// with that of the job's ended processes.
+static NOT_THE_JOBS_IO: AtomicU64 = AtomicU64::new(0);
 
 #[derive(Debug)]
 pub(super) struct Meter {
@@ -82,6 +83,7 @@ impl Meter {
         }
         usage.memory_gib_s = self.mean_gib() * (usage.utime_s + usage.stime_s);
         usage.io_bytes = io_of_ended();
+        NOT_THE_JOBS_IO.fetch_add(usage.io_bytes, Ordering::Relaxed);
     }
 }
 
@@ -97,7 +99,7 @@ fn report(dir: &Path, live: Live, mean_gib: f64, processes: &[Pid]) {
     if let Err(error) = written {
         tracing::debug!(%error, "the usage is not reported");
     }
-    REPORTERS_IO.fetch_add(io_of(Sampler::own_thread()), Ordering::Relaxed);
+    NOT_THE_JOBS_IO.fetch_add(io_of(Sampler::own_thread()), Ordering::Relaxed);
 }
 
 fn io_of(process: Sampler) -> u64 {
@@ -108,6 +110,6 @@ fn io_of(process: Sampler) -> u64 {
 fn io_of_ended() -> u64 {
     let all = io_of(Sampler::own());
     all.saturating_sub(
-        Sampler::own().threads().map(io_of).sum::<u64>() + REPORTERS_IO.load(Ordering::Relaxed),
+        Sampler::own().threads().map(io_of).sum::<u64>() + NOT_THE_JOBS_IO.load(Ordering::Relaxed),
     )
 }

@@ -1,4 +1,4 @@
-//! The supervisor of one run. The agent's [`server`] forks it, and `ps` shows it as `brickyard shepherd DIR`.
+//! The supervisor of one run, or of a [`series`] of short ones. The agent's [`server`] forks it, and `ps` shows it as `brickyard shepherd DIR`.
 //!
 //! The shepherd is a small process in its own session, and needs neither agent nor master. It reads and writes only the
 //! run's directory in the agent's local spool. A rerunnable run also holds a lock on the mount ([`guard`]), and any other
@@ -41,6 +41,7 @@ mod run;
 pub(crate) mod scratch;
 mod scratch_space;
 mod script;
+mod series;
 pub(crate) mod server;
 mod shell;
 mod slurm;
@@ -62,18 +63,12 @@ use files::clock::now_ms;
 use files::disk::Disk;
 use files::watch::POLL;
 use files::{At, Result};
-use nix::sys::signal::{SigSet, Signal};
-use nix::sys::signalfd::{SfdFlags, SignalFd};
 use plan::Exit;
 use plan::record::failed;
-use rustix::process::Pid;
 
-use crate::spool::{self, Orders, User, Work};
-use dir_watch::DirWatch;
-use guard::RunLock;
+use crate::spool::{self, User, Work};
 pub(crate) use host_rules::HostRules;
-use run::Run;
-use scratch::Remover;
+use series::Shepherd;
 pub use ssh_rule::check_login;
 
 /// Longest wait for the lock while the agent is just looking at it.
@@ -88,7 +83,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     let mut args = args.into_iter();
     match (args.next(), args.next(), args.next()) {
         (Some(stage), Some(dir), None) if stage == STAGE => {
-            starter::main(Path::new(&dir), stage::Role::own()).into()
+            starter::main(stage::Stage::own(Path::new(&dir))).into()
         }
         (Some(word), None, None) if word.to_string_lossy().trim_end() == server::SERVE => {
             match server::serve() {
@@ -112,34 +107,16 @@ fn supervise(dir: &Path, lock: File) -> Result<()> {
         eprintln!("shepherd: no session of its own: {error}");
     }
     rustix::process::umask(0o022.into());
-    if spool::read_exit(dir)?.is_some() || spool::read_started(dir)?.is_some() {
+    let (mut work, script) = read_work(dir)?;
+    if spool::read_exit(dir, work.key)?.is_some() || spool::read_started(dir)?.is_some() {
         return Ok(());
     }
-    let (work, script) = read_work(dir)?;
-    ha::label::set_job(work.key.job.0, work.key.task.0);
-    let signals = SigSet::from_iter([Signal::SIGCHLD, Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP]);
-    signals.thread_block().at("block signals for", dir)?;
-    let signals = SignalFd::with_flags(&signals, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)
-        .at("watch signals for", dir)?;
-    rustix::process::set_child_subreaper(Pid::from_raw(1)).at("become the reaper for", dir)?;
-    let watch = DirWatch::local(dir);
-    let (orders, mut remover) = (Orders::read(dir), Remover::default());
-    let exit = if spool::read_shutdown(dir).is_some() {
-        unbegun_at_shutdown()
-    } else if orders.kill.is_some() {
-        Exit { ended_ms: now_ms(), reason: "deleted before it began".into(), ..Exit::default() }
-    } else if orders.evict {
-        unbegun(failed::RESCHEDULE, "rescheduled before it began".into())
-    } else {
-        match RunLock::take(&work) {
-            Ok(lock) => Run::new(dir, &work, lock, signals, watch).supervise(&script, &mut remover),
-            Err(error) => unbegun(failed::BEFORE_JOB, error.to_string()),
-        }
-    };
+    let mut shepherd = Shepherd::new(dir)?;
+    let exit = shepherd.run_all(&mut work, &script);
     // The outcome exists only in this process, so a full disk is waited out.
     let mut warned = false;
     let is_durable = exit.started_ms.is_some_and(|at| exit.ended_ms - at >= SYNCED_AFTER_MS);
-    while let Err(error) = spool::write_exit(&Disk::default(), dir, &exit, is_durable) {
+    while let Err(error) = spool::write_exit(&Disk::default(), dir, work.key, &exit, is_durable) {
         if error.is_not_found() {
             return Err(error);
         }
@@ -151,7 +128,7 @@ fn supervise(dir: &Path, lock: File) -> Result<()> {
     }
     wake_agent(dir);
     drop(lock);
-    remover.wait(Duration::MAX);
+    shepherd.finish();
     Ok(())
 }
 
@@ -192,8 +169,8 @@ fn lock(dir: &Path) -> Result<Option<File>> {
 fn wake_agent(dir: &Path) {
     let (Some(runs), Some(name)) = (dir.parent(), dir.file_name()) else { return };
     let path = runs.with_file_name("events").join(format!("{}.exit", name.to_string_lossy()));
-    if let Err(error) = File::create(&path) {
-        eprintln!("shepherd: can't create {}: {error}", path.display());
+    if let Err(error) = File::create(&path).at("create", &path).and_then(|_| Disk::default().remove(&path)) {
+        eprintln!("shepherd: {error}");
     }
 }
 

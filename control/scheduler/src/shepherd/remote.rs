@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use files::Result;
 use files::layout::Layout;
-use files::watch::{Changes, POLL};
+use files::watch::{self, Changes, fallback};
 use ha::stream::{Sender, Start, Stream};
 use nix::sys::signal::{SigSet, Signal};
 use queue::paths::QueuePaths;
@@ -38,14 +38,10 @@ pub(super) fn survive_failed_writes() {
 pub(super) fn accept(work: &Work, token: &str) -> Result<(Stream, Sender)> {
     let (layout, name, begun) =
         (Layout::new(Path::new(&work.root)), streams::name_for_job(work.key.job, token), Instant::now());
-    loop {
-        match Stream::accept(&layout.streams(), &name) {
-            Err(error) if error.is_not_found() && begun.elapsed() < STREAM_WITHIN => {
-                std::thread::sleep(Duration::from_millis(20));
-            }
-            accepted => return accepted,
-        }
-    }
+    watch::until(&layout.streams(), || match Stream::accept(&layout.streams(), &name) {
+        Err(error) if error.is_not_found() && begun.elapsed() < STREAM_WITHIN => Ok(None),
+        accepted => accepted.map(Some),
+    })
 }
 
 /// Whether it is the job of `salloc` or `srun`, which only holds its hosts for steps.
@@ -55,7 +51,6 @@ pub(super) fn is_allocation(work: &Work) -> bool {
 
 /// Serves the stream of an interactive job, and returns the job's exit status.
 pub(super) fn serve(work: &Work, places: &JobPaths, (stream, sender): (Stream, Sender)) -> Result<i32> {
-    survive_failed_writes();
     let relay = Relay::open(stream, sender)?;
     if is_allocation(work) {
         let status = relay.hold(environment::build(work, places, BTreeMap::new()))?;
@@ -70,7 +65,7 @@ fn store(work: &Work) -> Result<(), String> {
     if work.spec.stream.is_none() {
         return Ok(());
     }
-    WriteBack::prepare(work).map_err(|error| error.to_string())?.finish(|| true)
+    WriteBack::prepare(work).map_err(|error| error.to_string())?.finish(work, || true)
 }
 
 /// Ends this process by the signal that has killed the client's command, so that the accounting shows a signal.
@@ -138,7 +133,6 @@ fn command(work: &Work, places: &JobPaths, start: &Start) -> Command {
 pub(super) fn serve_tasks(work: &Work, places: &JobPaths) -> ! {
     let (layout, prefix) =
         (Layout::new(Path::new(&work.root)), streams::prefix_for_tasks(work.key, &work.host));
-    survive_failed_writes();
     // All other threads inherit the mask. Changing it cannot fail.
     let term = SigSet::from(Signal::SIGTERM);
     let _ = term.thread_block();
@@ -171,7 +165,7 @@ pub(super) fn serve_tasks(work: &Work, places: &JobPaths) -> ! {
             if servers.is_empty() {
                 let _ = term.thread_unblock();
             }
-            changes = watch.wait(if servers.is_empty() { POLL } else { POLL / 5 }, &[]);
+            changes = watch.wait(if servers.is_empty() { fallback() } else { fallback() / 5 }, &[]);
             let _ = term.thread_block();
         }
     })

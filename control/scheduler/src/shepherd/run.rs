@@ -1,5 +1,6 @@
 //! One run from its start to its end: the commands before the job, the job, and the commands after it.
 
+use std::borrow::Cow;
 use std::fs::{File, Permissions};
 use std::io::Write;
 use std::os::fd::AsFd;
@@ -10,30 +11,30 @@ use std::time::{Duration, Instant};
 use ::steps::relay::NOT_STORED;
 use files::clock::SteadyClock;
 use files::disk::Disk;
-use files::watch::POLL;
+use files::watch::fallback;
 use files::{At, Result};
 use ha::descendants;
 use ha::held::HeldLock;
 use ha::process_tree::signal_all;
-use nix::sys::signalfd::SignalFd;
 use plan::Exit;
 use plan::record::failed;
 use plan::slurm::{Reach, Signals};
 use rustix::process::{Pid, Signal};
 
 use super::cgroup::{Account, Cgroups};
-use super::dir_watch::DirWatch;
 use super::guard::RunLock;
 use super::lease::Renewer;
 use super::memory::{MemorySampler, Words};
-use super::processes::{kill_leftovers, reap, signal_descendants, signal_members, usage};
+use super::processes::{kill_leftovers, reap, reset_usage, signal_descendants, signal_members, usage};
 use super::rules::{Act, Cause, Interruption, Rules, Seen};
 use super::scratch::Remover;
 use super::scratch_space::ScratchSpace;
-use super::stage::Role;
+use super::series::Shepherd;
+use super::stage::{Role, Stage};
 use super::starter::Refusal;
 use super::write_back::WriteBack;
-use super::{fs_usage, own, remote, scratch, script_path, steps, unbegun, unbegun_at_shutdown};
+use super::{fs_usage, own, remote, scratch, script_path, steps, unbegun_at_shutdown};
+use crate::config::SHORT;
 use crate::spool::{self, Kill, Orders, SHUTDOWN_GRACE, Work};
 
 /// Pause between two rounds of killing.
@@ -50,22 +51,22 @@ const TERMINATED: i32 = 128 + Signal::TERM.as_raw();
 const KILLED: i32 = 128 + Signal::KILL.as_raw();
 
 /// A run and what its shepherd waits on.
-pub(super) struct Run<'a> {
-    dir: &'a Path,
+pub(super) struct Run<'a, 'dir> {
+    shepherd: &'a mut Shepherd<'dir>,
+    dir: &'dir Path,
     work: &'a Work,
-    lock: Option<RunLock>,
     /// `None` once its thread runs.
     renewer: Option<Renewer>,
-    signals: SignalFd,
-    watch: DirWatch,
     /// Keeps the run's duration right if the system clock jumps.
     clock: SteadyClock,
+    /// When it stops being short. `None` after that.
+    short_until: Option<Instant>,
     shutdown: Option<Shutdown>,
-    /// The shepherd has got SIGTERM. The job's processes have probably got it at the same time.
-    is_signalled: bool,
     /// How many signals of `scancel` it has passed on.
     signals_passed: u64,
     has_task_server: bool,
+    /// The mounts have written its files back.
+    is_stored: bool,
 }
 
 /// The host's shutdown, as this shepherd has learnt of it.
@@ -80,47 +81,44 @@ fn outcome(failed: u32, exit_status: i32, reason: String) -> Exit {
     Exit { failed, exit_status, reason, ..Exit::default() }
 }
 
-impl<'a> Run<'a> {
-    pub fn new(
-        dir: &'a Path,
-        work: &'a Work,
-        lock: Option<RunLock>,
-        signals: SignalFd,
-        watch: DirWatch,
-    ) -> Self {
+impl<'a, 'dir> Run<'a, 'dir> {
+    pub fn new(shepherd: &'a mut Shepherd<'dir>, work: &'a Work) -> Self {
         Run {
-            dir,
+            dir: shepherd.dir,
+            shepherd,
             work,
-            lock,
             renewer: None,
-            signals,
-            watch,
             clock: SteadyClock::start(),
+            short_until: Some(Instant::now() + SHORT),
             shutdown: None,
-            is_signalled: false,
             signals_passed: 0,
             has_task_server: !work.is_first_host(),
+            is_stored: false,
         }
     }
 
     /// Runs the job until it ends.
-    pub fn supervise(mut self, script: &[u8], remover: &mut Remover) -> Exit {
+    pub fn supervise(mut self, script: &[u8]) -> Exit {
         let started_ms = self.clock.now_ms();
-        if let Err(error) = spool::write_started(&Disk::default(), self.dir, started_ms, false) {
-            return Exit { unbegun: false, ..unbegun(failed::BEFORE_JOB, error.to_string()) };
-        }
-        let mut exit = scratch::make(self.work, remover)
-            .and_then(|()| self.execute_and_store(script, remover))
+        reset_usage();
+        let mut exit = scratch::make(self.work, &mut self.shepherd.remover)
+            .and_then(|()| self.execute_and_store(script))
             .unwrap_or_else(|error| outcome(failed::BEFORE_JOB, 1, error.to_string()));
-        kill_leftovers();
-        if let Err(error) = remover.remove(self.work) {
+        if !kill_leftovers() {
+            self.settle();
+        }
+        if let Err(error) = self.shepherd.remover.remove(self.work) {
             eprintln!("shepherd: {error}");
         }
-        remover.wait(REMOVAL_WAIT);
-        let (started_ms, ended_ms) = ((!exit.unbegun).then_some(started_ms), self.clock.now_ms());
-        exit.usage.fs = fs_usage::collect(self.work);
+        self.shepherd.remover.wait(REMOVAL_WAIT);
+        let started_ms = (!exit.unbegun).then_some(started_ms);
+        let ended_ms = self.clock.now_ms();
+        exit.usage.fs = match self.shepherd.write_back.as_ref().filter(|_| self.is_stored) {
+            Some(write_back) => write_back.take_usage(self.work.key),
+            None => fs_usage::collect(self.work),
+        };
         // A job that was fenced may have failed by itself before it was killed.
-        match self.lock.as_ref().and_then(RunLock::held).and_then(HeldLock::confirm) {
+        match self.shepherd.lock.as_ref().and_then(RunLock::held).and_then(HeldLock::confirm) {
             Some(loss) if !exit.unbegun => {
                 Exit { usage: exit.usage, ..Exit::lost(started_ms, ended_ms, loss.to_string()) }
             }
@@ -129,27 +127,32 @@ impl<'a> Run<'a> {
     }
 
     /// On a further host every end may be that of a job which has succeeded.
-    fn execute_and_store(&mut self, script: &[u8], remover: &mut Remover) -> Result<Exit> {
-        let write_back = WriteBack::prepare(self.work).at("find the mount of", Path::new(&self.work.root))?;
-        let exit = self.execute(script, remover)?;
+    fn execute_and_store(&mut self, script: &[u8]) -> Result<Exit> {
+        let work = self.work;
+        let prepare = || WriteBack::prepare(work).at("find the mount of", Path::new(&work.root));
+        let mut write_back = self.shepherd.write_back.take().map_or_else(prepare, Ok)?;
+        let mut exit = self.execute(script)?;
         kill_leftovers();
         let is_success = exit.exit_status == 0 && matches!(exit.failed, 0 | failed::EPILOG);
-        if exit.unbegun || (self.work.is_first_host() && !is_success) {
-            return Ok(exit);
+        if !exit.unbegun && (is_success || !work.is_first_host()) {
+            match write_back.finish(work, || self.orders().kill.is_none() && self.shutdown.is_none()) {
+                Ok(()) => self.is_stored = true,
+                Err(reason) => {
+                    exit = Exit { usage: exit.usage, ..outcome(failed::OUTPUT, NOT_STORED, reason) }
+                }
+            }
         }
-        Ok(match write_back.finish(|| self.orders().kill.is_none() && self.shutdown.is_none()) {
-            Ok(()) => exit,
-            Err(reason) => Exit { usage: exit.usage, ..outcome(failed::OUTPUT, NOT_STORED, reason) },
-        })
+        self.shepherd.write_back = Some(write_back);
+        Ok(exit)
     }
 
-    fn execute(&mut self, script: &[u8], remover: &mut Remover) -> Result<Exit> {
+    fn execute(&mut self, script: &[u8]) -> Result<Exit> {
         let work = self.work;
         self.renewer = Renewer::begin(work)?;
         if !work.is_first_host() {
             return self.job(Role::Tasks);
         }
-        put_script(self.dir, work, script, remover)?;
+        put_script(self.dir, work, script, &mut self.shepherd.remover)?;
         for index in 0..work.grant.before.len() {
             if let Some(failure) = self.hook(Role::Before(index), failed::PROLOG)? {
                 return Ok(failure);
@@ -177,12 +180,23 @@ impl<'a> Run<'a> {
         let (reader, writer) =
             rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC).at("make a pipe for", self.dir)?;
         let words = Words::new(reader).at("read a pipe for", self.dir)?;
-        Ok((role.start(self.dir, self.lock.as_ref(), Some(writer))?, words))
+        Ok((self.stage(role).start(Some(writer))?, words))
+    }
+
+    fn stage(&self, role: Role) -> Stage<'_> {
+        let lock = self.shepherd.lock.as_ref().and_then(RunLock::held).and_then(HeldLock::path_for_children);
+        Stage {
+            role,
+            dir: self.dir,
+            work: Cow::Borrowed(self.work),
+            lock,
+            login: self.shepherd.login.as_ref(),
+        }
     }
 
     /// Starts a stage that runs beside the job and ends with it. Its errors go to the run's log.
     fn start_beside(&self, role: Role) -> Result<Pid> {
-        role.start(self.dir, self.lock.as_ref(), None)
+        self.stage(role).start(None)
     }
 
     /// Starts the task server beside the job, unless it runs. A job in a VM has none.
@@ -196,12 +210,14 @@ impl<'a> Run<'a> {
 
     /// Reads the orders, and notes a shutdown.
     fn orders(&mut self) -> Orders {
+        self.shepherd.close_if_asked();
         let orders = Orders::read(self.dir);
         if self.shutdown.is_none() {
-            let grace = spool::read_shutdown(self.dir).or(self.is_signalled.then_some(SHUTDOWN_GRACE));
+            let grace =
+                spool::read_shutdown(self.dir).or(self.shepherd.is_signalled.then_some(SHUTDOWN_GRACE));
             self.shutdown = grace.map(|grace| Shutdown { since: Instant::now(), grace });
         }
-        let is_fenced = self.lock.as_ref().and_then(RunLock::loss).is_some();
+        let is_fenced = self.shepherd.lock.as_ref().and_then(RunLock::loss).is_some();
         Orders { kill: is_fenced.then_some(Kill::Now).or(orders.kill), ..orders }
     }
 
@@ -216,7 +232,7 @@ impl<'a> Run<'a> {
             if is_killed {
                 signal_descendants(Signal::KILL);
             }
-            self.wait(if is_killed { KILL_PAUSE } else { POLL }, &[]);
+            self.wait(if is_killed { KILL_PAUSE } else { fallback() }, &[]);
         };
         words.ended();
         self.read_signals();
@@ -256,10 +272,11 @@ impl<'a> Run<'a> {
     }
 
     fn job(&mut self, role: Role) -> Result<Exit> {
-        let mut cgroups = match Cgroups::new(self.dir, self.work) {
-            Ok(cgroups) => cgroups,
-            Err(refusal) => return Ok(refusal.into_exit()),
-        };
+        let mut cgroups =
+            match self.shepherd.cgroups.take().map_or_else(|| Cgroups::new(self.dir, self.work), Ok) {
+                Ok(cgroups) => cgroups,
+                Err(refusal) => return Ok(refusal.into_exit()),
+            };
         if self.work.grant.hosts.len() > 1 || remote::is_allocation(self.work) {
             self.start_task_server()?;
         }
@@ -280,8 +297,8 @@ impl<'a> Run<'a> {
         }
         let largest_process = u64::try_from(usage.maxrss_kib).unwrap_or(0) * 1024;
         usage.peak_bytes = cgroups.account.as_ref().map_or(0, |account| account.peak_bytes(largest_process));
-        // This ends the sessions of ssh.
-        drop(cgroups);
+        // Dropping them ends the sessions of ssh.
+        self.shepherd.cgroups = Some(cgroups).filter(Cgroups::can_be_kept);
         sampler.meter.complete(&mut usage);
         if let Some(interruption) =
             rules.interruption.filter(|_| role == Role::Job && self.work.spec.stream.is_none())
@@ -336,13 +353,13 @@ impl<'a> Run<'a> {
             let shutdown = self.shutdown.map(|shutdown| shutdown.grace);
             let seen =
                 Seen { elapsed: files::clock::uptime() - begun, orders, preemption, shutdown, counters };
-            let is_in_grace = (rules.has_terminated || self.is_signalled) && !is_killed;
+            let is_in_grace = (rules.has_terminated || self.shepherd.is_signalled) && !is_killed;
             if let Some((status, code)) = end
                 && (!is_in_grace || descendants::descendants_seen().is_empty())
             {
                 words.ended();
                 // A signal or the kernel may have ended it just now. Orders and time limits come too late.
-                let shutdown = shutdown.filter(|_| self.is_signalled);
+                let shutdown = shutdown.filter(|_| self.shepherd.is_signalled);
                 rules.step(&Seen { shutdown, counters, ..Seen::default() });
                 return conclude(rules, status, code);
             }
@@ -352,7 +369,7 @@ impl<'a> Run<'a> {
             let acts = rules.step(&seen);
             acts.iter().for_each(|act| self.carry_out(*act, job, &mut checkpointer));
             is_killed = acts.contains(&Act::Kill);
-            let due = rules.next_due(seen.elapsed).map_or(POLL, |due| due - seen.elapsed);
+            let due = rules.next_due(seen.elapsed).map_or(fallback(), |due| due - seen.elapsed);
             let pause = if is_killed { KILL_PAUSE } else { due };
             let alarm = cgroups.account.as_ref().and_then(Account::alarm);
             let fds: Vec<_> = [words.pending(), alarm].into_iter().flatten().collect();
@@ -419,19 +436,31 @@ impl<'a> Run<'a> {
         if let Some(renewer) = self.renewer.take_if(|renewer| renewer.is_due()) {
             renewer.run_in_background();
         }
+        let short_for = self.short_until.map(|until| until.saturating_duration_since(Instant::now()));
+        if short_for == Some(Duration::ZERO) {
+            self.settle();
+        }
         // A lost lock stays readable.
-        let held = self.lock.as_ref().and_then(RunLock::held).filter(|held| held.tenure().loss().is_none());
+        let held =
+            self.shepherd.lock.as_ref().and_then(RunLock::held).filter(|held| held.tenure().loss().is_none());
         let lost = held.and_then(|held| held.tenure().ended().fd());
         let fds: Vec<_> =
-            [self.signals.as_fd()].into_iter().chain(lost).chain(also.iter().copied()).collect();
-        self.watch.wait(pause, &fds);
+            [self.shepherd.signals.as_fd()].into_iter().chain(lost).chain(also.iter().copied()).collect();
+        self.shepherd.watch.wait(short_for.map_or(pause, |left| left.min(pause)), &fds);
         self.read_signals();
+    }
+
+    /// Makes this run the shepherd's last.
+    fn settle(&mut self) {
+        if self.short_until.take().is_some() {
+            self.shepherd.settle(self.work);
+        }
     }
 
     /// Only SIGTERM has a meaning. A child's end is found by [`reap`], and orders come by file.
     fn read_signals(&mut self) {
-        while let Ok(Some(signal)) = self.signals.read_signal() {
-            self.is_signalled |= signal.ssi_signo == Signal::TERM.as_raw().cast_unsigned();
+        while let Ok(Some(signal)) = self.shepherd.signals.read_signal() {
+            self.shepherd.is_signalled |= signal.ssi_signo == Signal::TERM.as_raw().cast_unsigned();
         }
     }
 }
@@ -477,6 +506,8 @@ fn put_script(dir: &Path, work: &Work, script: &[u8], remover: &mut Remover) -> 
     let outside =
         if may_enter(dir, work.person.uid) { None } else { scratch::make_script_dir(work, remover)? };
     let path = script_path(outside.as_deref().unwrap_or(dir));
+    // The run before this one may have changed its script.
+    Disk::default().remove(&script_path(dir))?;
     if outside.is_some() {
         std::os::unix::fs::symlink(&path, script_path(dir)).at("link to", &path)?;
     }

@@ -138,6 +138,7 @@ impl Remover {
                 eprintln!("brickyard: a job's TMPDIR stays: {error}");
             }
         };
+        self.threads.retain(|thread| !thread.is_finished());
         let thread = std::thread::Builder::new().name("tmpdir".into()).spawn(remove);
         self.threads.push(thread.at("start a thread for", path)?);
         Ok(())

@@ -22,7 +22,7 @@ use queue::submission::{Dialect, UMASK};
 use super::environment::{self, DEFAULT_PATH, JobPaths};
 use super::mount::MountProbe;
 use super::script::{self, Files};
-use super::stage::{LOCK_VARIABLE, Role};
+use super::stage::{Login, Role, Stage};
 use super::{binding, cgroup, in_vm, login_limits, remote, rlimits, scratch, slurm};
 use crate::spool::{self, Membership, Work};
 
@@ -79,18 +79,18 @@ pub(super) fn before(reason: String) -> Refusal {
     Refusal::new(failed::BEFORE_JOB, reason)
 }
 
-/// Takes on its role in the run in `dir`; returns only when that fails, after saying why on stderr.
-pub(super) fn main(dir: &Path, role: Option<Role>) -> u8 {
+/// Takes on its role; returns only when that fails, after saying why on stderr.
+pub(super) fn main(stage: files::Result<Stage<'_>>) -> u8 {
     // Kept aside, as stderr itself becomes the job's.
     let mut supervisor = rustix::io::fcntl_dupfd_cloexec(std::io::stderr(), 3).ok().map(File::from);
-    let Err(refusal) = enter(dir, role, &mut supervisor);
+    let Err(refusal) =
+        stage.map_err(|e| before(e.to_string())).and_then(|stage| enter(stage, &mut supervisor));
     let is_told = supervisor.is_some_and(|mut pipe| pipe.write_all(refusal.text().as_bytes()).is_ok());
     if is_told { 1 } else { 2 }
 }
 
-fn enter(dir: &Path, role: Option<Role>, supervisor: &mut Option<File>) -> Result<Infallible, Refusal> {
-    let role = role.ok_or_else(|| before("this stage has no role".into()))?;
-    let (mut work, _) = super::read_work(dir).map_err(|e| before(e.to_string()))?;
+fn enter(stage: Stage<'_>, supervisor: &mut Option<File>) -> Result<Infallible, Refusal> {
+    let Stage { role, dir, mut work, lock, login } = stage;
     let script = (role == Role::Job && work.spec.command.is_none()).then(|| super::script_path(dir));
     let script = script.map(|path| path.read_link().unwrap_or(path));
     // Opened while we still may: the spool's parents needn't be open to the user.
@@ -99,16 +99,18 @@ fn enter(dir: &Path, role: Option<Role>, supervisor: &mut Option<File>) -> Resul
     let script_file = script.as_deref().map(open).transpose()?;
     rustix::process::setsid().map_err(|e| before(format!("no session of its own: {e}")))?;
     ha::inherited::reset_signals().map_err(|e| before(format!("can't reset signals: {e}")))?;
-    if let Some(lock) = std::env::var_os(LOCK_VARIABLE) {
+    if let Some(lock) = lock {
         // The job's session stays fenced even if its shepherd is killed.
-        attributes::join_guard(Path::new(&lock), Reach::Descendants)
+        attributes::join_guard(&lock, Reach::Descendants)
             .map_err(|e| Refusal { away: true, ..before(format!("can't join the run's guard: {e}")) })?;
     }
     let text = |path: &Path| path.to_string_lossy().into_owned();
     let cwd = work.spec.cwd.clone().unwrap_or_else(|| work.person.home.clone());
     let mut places =
         JobPaths { cwd, spool: text(dir), tmpdir: text(&scratch::path(&work)), ..JobPaths::default() };
-    let default = chosen_group(&work)?.map(|gid| std::mem::replace(&mut work.person.gid, gid));
+    let login = login.map_or_else(|| Login::read(&work.person), |known| Ok(known.clone()));
+    let chosen = chosen_group(&work)?;
+    chosen.into_iter().for_each(|gid| work.to_mut().person.gid = gid);
     let hook = role.hook(&work);
     let other_user = hook.and_then(split_user);
     let ranked = if other_user.is_some() { oom::drop_protection() } else { oom::set(oom::JOB) };
@@ -123,15 +125,15 @@ fn enter(dir: &Path, role: Option<Role>, supervisor: &mut Option<File>) -> Resul
         rustix::process::setpriority_process(None, work.grant.nice)
             .map_err(|e| before(format!("can't set nice: {e}")))?;
     }
-    let mut limits = login_limits::read(&work.person).map_err(cant_limit)?;
+    let Login { mut limits, groups } = login.map_err(|e| before(e.to_string()))?;
     if is_job {
         rlimits::add_grant(&mut limits, &work.grant, membership.has_limits, work.spec.slurm.is_some());
     }
     rlimits::raise(&limits).map_err(cant_limit)?;
 
     let machine = work.grant.machine.as_deref().filter(|_| role == Role::Job);
-    let groups = machine.and_then(|_| vm::qemu::kvm_group()).into_iter().chain(default);
-    users::become_user(&work.person.name, work.person.uid, work.person.gid, groups).map_err(before)?;
+    let groups = groups.into_iter().chain(chosen).chain(machine.and_then(|_| vm::qemu::kvm_group()));
+    users::become_member(&work.person.name, work.person.uid, work.person.gid, groups).map_err(before)?;
     // The job must die with its shepherd, or it would run without occupying a slot. A change of user clears this
     // setting, so it comes afterwards.
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))
@@ -349,6 +351,7 @@ fn serve(
     supervisor: &mut Option<File>,
 ) -> Result<Infallible, Refusal> {
     let token = work.spec.stream.as_ref().filter(|_| role == Role::Job);
+    remote::survive_failed_writes();
     let ends =
         token.map(|token| remote::accept(work, token)).transpose().map_err(|e| before(e.to_string()))?;
     detach(supervisor)?;

@@ -6,58 +6,79 @@
 //!    `a_job_whose_mount_has_crashed_is_no_success`).
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
+use plan::RunKey;
+use plan::fs_usage::FsUsage;
+use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
-use super::fs_usage::{Mounts, get};
+use super::fs_usage::{self, Mounts, get};
 use crate::spool::Work;
 
 /// Reading this attribute, with `.JOB.TASK` behind it, writes back a task's changes. Its value says why they are lost.
 const SYNC_ATTRIBUTE: &str = "system.brickyard.sync";
 
-/// The write-back of one run.
+/// The write-back of the runs of one shepherd.
 #[derive(Debug)]
-pub(super) struct WriteBack<'a> {
-    work: &'a Work,
-    /// The mount that had the control directory when the run began.
+pub(super) struct WriteBack {
+    /// The mount that had the control directory when the first run began.
     control: Option<(PathBuf, OwnedFd)>,
-    /// The cluster's further mounts at that time. They stay free to be unmounted, which writes them back.
-    others: Vec<PathBuf>,
+    /// The cluster's further mounts since then. They stay free to be unmounted, which writes them back.
+    others: BTreeSet<PathBuf>,
+    /// The mount table, which polls as changed after each mount and unmount.
+    table: File,
 }
 
-impl<'a> WriteBack<'a> {
+impl WriteBack {
     /// Call this before the job starts. On a host with one mount, it makes no request.
-    pub fn prepare(work: &'a Work) -> io::Result<WriteBack<'a>> {
+    pub fn prepare(work: &Work) -> io::Result<WriteBack> {
         let pin = |path: PathBuf| {
             rustix::fs::open(&path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).map(|mount| (path, mount))
         };
+        let table = File::open(files::mounts::TABLE)?;
         let mounts = Mounts::read(work)?;
-        Ok(WriteBack { work, others: mounts.others(), control: mounts.control.map(pin).transpose()? })
+        let others = mounts.others().into_iter().collect();
+        Ok(WriteBack { others, control: mounts.control.map(pin).transpose()?, table })
     }
 
-    /// Returns when the run's changes are durable. `waits` says after each timeout whether to go on.
+    /// Each mount as users know it, and the path that leads there.
+    fn mounts(&self) -> impl Iterator<Item = (&Path, PathBuf)> {
+        let control = self.control.iter();
+        let control =
+            control.map(|(path, mount)| (&**path, format!("/proc/self/fd/{}", mount.as_raw_fd()).into()));
+        control.chain(self.others.iter().map(|path| (&**path, path.clone())))
+    }
+
+    /// Returns when a run's changes are durable. `waits` says after each timeout whether to go on.
     ///
     /// # Errors
     /// The reason why they are not.
-    pub fn finish(&self, mut waits: impl FnMut() -> bool) -> Result<(), String> {
-        let mut sync = |shown: &Path, path: &Path| {
-            let failed = |why: String| format!("its files on {} are not stored: {why}", shown.display());
-            self.sync(path, &mut waits).map_err(failed)
-        };
-        if let Some((path, mount)) = &self.control {
-            sync(path, Path::new(&format!("/proc/self/fd/{}", mount.as_raw_fd())))?;
+    pub fn finish(&mut self, work: &Work, mut waits: impl FnMut() -> bool) -> Result<(), String> {
+        let mut changed = [PollFd::new(&self.table, PollFlags::PRI)];
+        if rustix::event::poll(&mut changed, Some(&Timespec::default())) != Ok(0) {
+            self.others.extend(Mounts::read(work).map_err(|error| error.to_string())?.others());
         }
-        let mounts = Mounts::read(self.work).map_err(|error| error.to_string())?;
-        let others: BTreeSet<PathBuf> = mounts.others().into_iter().chain(self.others.clone()).collect();
-        others.iter().try_for_each(|path| sync(path, path))
+        self.mounts().try_for_each(|(shown, path)| {
+            let failed = |why: String| format!("its files on {} are not stored: {why}", shown.display());
+            WriteBack::sync(&path, work.key, &mut waits).map_err(failed)
+        })
     }
 
-    fn sync(&self, mount: &Path, waits: &mut impl FnMut() -> bool) -> Result<(), String> {
-        let name = format!("{SYNC_ATTRIBUTE}.{}.{}", self.work.key.job, self.work.key.task);
+    /// Takes a run's counts from the mounts, which must just have answered [`WriteBack::finish`].
+    pub fn take_usage(&self, key: RunKey) -> Option<Box<FsUsage>> {
+        let take = |(shown, path): (&Path, PathBuf)| {
+            fs_usage::take(&path, key).inspect_err(fs_usage::tell(shown)).ok()
+        };
+        fs_usage::total(self.mounts().filter_map(take))
+    }
+
+    fn sync(mount: &Path, key: RunKey, waits: &mut impl FnMut() -> bool) -> Result<(), String> {
+        let name = format!("{SYNC_ATTRIBUTE}.{}.{}", key.job, key.task);
         loop {
             let error = match get(mount, &name) {
                 Ok(Some(loss)) if !loss.is_empty() => return Err(String::from_utf8_lossy(&loss).into_owned()),

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+use files::Stop;
 use files::watch::POLL;
 use ha::stream::terminal::{Raw, Size};
 use ha::stream::{CHUNK_BYTES, Frame, Usage};
@@ -279,13 +280,13 @@ fn input(step: &Step) -> Result<File, Failure> {
     }
 }
 
-/// Runs the step. `is_revoked` is set when the job is known to be over.
+/// Runs the step. `revoked` is set when the job is known to be over.
 pub(super) fn run(
     args: &Args,
     job: &Job,
     step: Step,
     signals: Signals,
-    is_revoked: Option<Arc<AtomicBool>>,
+    revoked: Option<Stop>,
     recorder: &Recorder,
 ) -> Result<Outcome, Failure> {
     let (input, output) = (input(&step)?, Output::open(args, &step)?);
@@ -337,7 +338,7 @@ pub(super) fn run(
     };
     attendant.deadline.set(args.time_limit, AT_TIME_LIMIT);
     while open > 0 {
-        if is_revoked.as_ref().is_some_and(|flag| flag.load(Ordering::Relaxed)) {
+        if revoked.as_ref().is_some_and(Stop::is_set) {
             attendant.gives_up.store(true, Ordering::Relaxed);
         }
         if raw.is_none() && reported.elapsed() >= TICK {

@@ -32,8 +32,8 @@ mod verbose;
 use std::ffi::OsString;
 use std::io::Write;
 use std::process::ExitCode;
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+
+use files::Stop;
 
 use super::allocation::{Allocation, End, Request, take};
 use super::signals::{self, Signals};
@@ -198,7 +198,7 @@ fn in_new_job(mut written: Vec<Written>) -> Result<u8, Failure> {
         run_step(
             &members::place(&all, &Job::of_allocation(&allocation)?)?,
             Some(signals),
-            Some(allocation.is_revoked.clone()),
+            Some(allocation.revoked.clone()),
         )
     };
     let end = run().and_then(|outcome| {
@@ -213,11 +213,7 @@ fn in_new_job(mut written: Vec<Written>) -> Result<u8, Failure> {
 
 /// Waits for the step's resources, and runs it. Without `signals`, a signal ends that wait. The options of the first
 /// member control the whole step, and its record gets the usage.
-fn run_step(
-    members: &[Member],
-    signals: Option<Signals>,
-    is_revoked: Option<Arc<AtomicBool>>,
-) -> Result<Outcome, Failure> {
+fn run_step(members: &[Member], signals: Option<Signals>, revoked: Option<Stop>) -> Result<Outcome, Failure> {
     let Member { args, job, .. } = &members[0];
     let seats = members
         .iter()
@@ -231,7 +227,7 @@ fn run_step(
             verbose::launch(args.voice, job, &step);
         }
         job.start_task_servers(step.hosts())?;
-        attend::run(args, job, step, signals, is_revoked, &recorders[0])
+        attend::run(args, job, step, signals, revoked, &recorders[0])
     });
     recorders.into_iter().for_each(|recorder| recorder.finish(outcome.as_ref().ok()));
     outcome

@@ -15,11 +15,14 @@ mod account;
 mod devices;
 mod hierarchy;
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use ha::process_tree::remove_cgroup;
+use plan::RunKey;
 use plan::record::failed;
 use queue::submission::Dialect;
 use rustix::process::Pid;
@@ -36,14 +39,16 @@ const STEPS: &str = "steps";
 /// How deep the user may nest cgroups there, in version 2.
 const STEPS_DEPTH_MAX: &str = "16";
 
-fn name(work: &Work) -> String {
-    format!("brickyard.{}.{}.{}", work.cluster, work.host, work.key)
+fn name(work: &Work, run: RunKey) -> String {
+    format!("brickyard.{}.{}.{run}", work.cluster, work.host)
 }
 
 /// A run's cgroups. Dropping this kills their processes and removes them.
 #[derive(Debug, Default)]
 pub(super) struct Cgroups {
     made: Vec<PathBuf>,
+    /// They count nothing and hold no sessions, so they are the same for all runs of a series.
+    is_shared: bool,
     pub membership: Membership,
     pub account: Option<Account>,
 }
@@ -64,7 +69,10 @@ impl Cgroups {
         {
             return Ok(Cgroups::default());
         }
-        let mut maker = Maker { hierarchy: Hierarchy::of_host(), work, cgroups: Cgroups::default() };
+        let mut cgroups = Cgroups::default();
+        cgroups.is_shared = !has_limits && !has_sessions;
+        let name = name(work, spool::first_run(dir).filter(|_| cgroups.is_shared).unwrap_or(work.key));
+        let mut maker = Maker { hierarchy: Hierarchy::of_host(), work, name, cgroups };
         if !grant.denied_devices.is_empty() {
             // The fault is the host's, as that of a prolog that fails.
             maker.deny_devices().map_err(|error| {
@@ -93,6 +101,12 @@ impl Cgroups {
         spool::write_membership(dir, &maker.cgroups.membership).map_err(|error| before(error.to_string()))?;
         Ok(maker.cgroups)
     }
+
+    /// Whether the next run of the series can have them. The user must have left no cgroup among those for steps.
+    pub fn can_be_kept(&self) -> bool {
+        let is_empty = |dir: &PathBuf| dir.metadata().is_ok_and(|meta| meta.nlink() == 2);
+        self.is_shared && self.membership.steps.iter().all(is_empty)
+    }
 }
 
 impl Drop for Cgroups {
@@ -117,12 +131,13 @@ fn add_once(dirs: &mut Vec<PathBuf>, dir: &Path) {
 struct Maker<'a> {
     hierarchy: Hierarchy,
     work: &'a Work,
+    name: String,
     cgroups: Cgroups,
 }
 
 impl Maker<'_> {
     fn make(&mut self, controller: Controller) -> io::Result<PathBuf> {
-        let dir = self.hierarchy.make(controller, &name(self.work))?;
+        let dir = self.hierarchy.make(controller, &self.name)?;
         add_once(&mut self.cgroups.made, &dir);
         Ok(dir)
     }
@@ -220,12 +235,18 @@ pub(super) fn adopt(membership: &Membership, process: Pid) -> io::Result<()> {
     dirs.try_for_each(|dir| fs::write(dir.join("cgroup.procs"), &number))
 }
 
-/// Removes the cgroups of a run whose shepherd has vanished.
-pub(crate) fn remove(work: &Work) {
+/// Removes the cgroups of the run in `dir`, whose shepherd has vanished.
+pub(crate) fn remove(dir: &Path, work: &Work) {
+    BTreeSet::from_iter(spool::first_run(dir).into_iter().chain([work.key]))
+        .into_iter()
+        .for_each(|run| remove_named(work, run));
+}
+
+fn remove_named(work: &Work, run: RunKey) {
     for hierarchy in [Hierarchy::of_host(), Hierarchy::undelegated()] {
         // A controller that is not mounted has no cgroup.
         for parent in Controller::ALL.into_iter().flat_map(|controller| hierarchy.parent(controller)) {
-            let dir = parent.join(name(work));
+            let dir = parent.join(name(work, run));
             // On a read-only mount, the removal of a missing cgroup fails too.
             if dir.exists()
                 && let Err(error) = remove_cgroup(&dir)
