@@ -9,7 +9,7 @@ bench() { # [PART] ARGS
     --peers) bench_peers "$@" ;;
     names) bench_peers --only names "$@" ;;
     leases | growth | turns | snapshots | classes | walks) run_bench "$part" "$@" ;;
-    scheduler) need_mpi; bench_scheduler --compare "$PWD/tests/schedulers" "$@" ;;
+    scheduler) bench_schedulers "$@" ;;
     monitoring) bench_scheduler --monitoring "$@" ;;
     vms) bench_vms ;;
     waits) bench_waits "$@" ;;
@@ -31,6 +31,14 @@ bench_scheduler() { # ARGS for brickyard-bench scheduler
   dir=$(mktemp -d "${TMPDIR:-/var/tmp}/brickyard-bench.XXXXXX")
   trap 'rm -rf --one-file-system '"$dir"'' EXIT
   run_bench scheduler --program "$CARGO_TARGET_DIR/release/brickyard" --dir "$dir" "$@"
+}
+
+bench_schedulers() { # ARGS for brickyard-bench scheduler
+  need_mpi
+  need_python scheduler benches/scheduler.txt
+  need_build
+  cargo build --locked --release -p brickyard-drmaa
+  bench_scheduler --scripts "$PWD/tests/schedulers" --python "$tools/scheduler" "$@"
 }
 
 # A complete run at full size, without model hardware, also rewrites the figures in docs/performance.md.

@@ -31,14 +31,17 @@ lint() {
   cargo fmt --all --check
   lint_features
   need_python ruff tests/clients/lint.txt
-  "$tools/ruff/bin/ruff" check --no-cache tests/{clients,schedulers,stock}
-  "$tools/ruff/bin/ruff" format --no-cache --check tests/{clients,schedulers,stock}
+  "$tools/ruff/bin/ruff" check --no-cache benches tests/{clients,schedulers,stock}
+  "$tools/ruff/bin/ruff" format --no-cache --check benches tests/{clients,schedulers,stock}
+  need_python mypy benches/mypy.txt
+  "$tools/mypy/bin/mypy" --strict --ignore-missing-imports --cache-dir=/dev/null benches/src/scheduler/short_jobs/driver.py \
+    tests/schedulers/systemctl.py
   need_packages shellcheck:shellcheck
   shellcheck --external-sources --check-sourced --severity=warning dev .ci/run tools/run-test
   shellcheck guest/build-* guest/small/initrd/init guest/small/root/etc/{agent,boot,lease,acpi/*/*} control/scheduler/src/master/join.sh \
     guest/bare/{etc/boot,usr/bin/*} nodes/src/image/*.sh \
     dist/{stage,check-symbols,rpm/build} dist/debian/{build,postinst,prerm,postrm} dist/systemd/brickyard-generator tests/package/* tests/clients/with_torchx.sh .cargo/rustc-wrapper \
-    tests/schedulers/{brickyard,grid-engine,sandbox,slurm,unpack,tables/*/prelude.sh,tables/*/*/*.sh}
+    tests/schedulers/{brickyard,grid-engine,sandbox,site,slurm,unpack,tables/*/prelude.sh,tables/*/*/*.sh}
   lint_dashboard
   cargo clippy --locked --workspace --all-targets -- -D warnings
   # The tests turn on features that a release lacks.

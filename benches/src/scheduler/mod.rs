@@ -1,9 +1,10 @@
-//! The scheduler beside Grid Engine, and with large queues: planning passes, `qstat`, Slurm's commands, and the master's memory.
+//! The scheduler beside its peers, and with large queues: the job commands, planning passes, and the master's memory.
 
+mod job_commands;
+mod made_up;
 mod monitoring;
 mod mpi;
-mod peers;
-mod slurm;
+mod short_jobs;
 
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -11,20 +12,20 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use clap::Args;
+use clap::{Args, ValueEnum};
 use rustix::process::{Pid, Signal};
 use scheduler::synthetic;
-use serde::de::DeserializeOwned;
 
 use crate::measure::{median_of, memory_mib, ms, output_of};
 
 const SAMPLES: u64 = 11;
 const MASTER_WITHIN: Duration = Duration::from_secs(120);
 
-/// Measures the scheduler beside Grid Engine and Slurm, with large queues, and its monitoring
+/// Measures the scheduler beside Slurm, Grid Engine and HyperQueue, with large queues, and its monitoring
 #[derive(Debug, Args)]
+#[command(args_override_self = true)]
 pub struct Options {
-    /// The `brickyard` program
+    /// The `brickyard` program, with `libdrmaa.so` beside it
     #[arg(long)]
     program: PathBuf,
     /// An empty directory for a cluster and its mount
@@ -33,21 +34,42 @@ pub struct Options {
     /// Measure the agent's metrics and the dashboard instead
     #[arg(long)]
     monitoring: bool,
-    /// Measure only Slurm's commands
-    #[arg(long)]
-    slurm: bool,
-    /// Compare only the start of MPI programs
-    #[arg(long, requires = "compare")]
-    mpi: bool,
-    /// Compare with Grid Engine and Slurm first, with the scripts in this directory (tests/schedulers); needs root
+    /// The scripts that make the hosts for short jobs, job commands and MPI (tests/schedulers); they need root
     #[arg(long, value_name = "DIR")]
-    compare: Option<PathBuf>,
-    /// The jobs that wait in that comparison; a tenth of them make each rate
-    #[arg(long, default_value_t = 10_000)]
-    waiting: usize,
-    /// Measure only this scheduler of the comparison, on its made-up host
+    scripts: Option<PathBuf>,
+    /// A Python environment with the packages of benches/scheduler.txt, for DRMAA and HyperQueue
+    #[arg(long, value_name = "DIR")]
+    python: Option<PathBuf>,
+    /// Print only the table of short jobs
+    #[arg(long)]
+    short_jobs: bool,
+    /// Print only these columns of the table of short jobs
+    #[arg(long, value_name = "COLUMN,...", value_delimiter = ',')]
+    only: Vec<short_jobs::Column>,
+    /// Print only these rows of the table of short jobs
+    #[arg(long, value_name = "ROW,...", value_delimiter = ',')]
+    rows: Vec<short_jobs::Row>,
+    /// Print only the table of job commands
+    #[arg(long)]
+    commands: bool,
+    /// Print only the job commands that contain one of these texts
+    #[arg(long, value_name = "TEXT,...", value_delimiter = ',')]
+    matching: Vec<String>,
+    /// The jobs that wait in each column of the table of job commands
+    #[arg(long, value_name = "JOBS,...", value_delimiter = ',', default_value = "100,100000")]
+    waiting: Vec<u64>,
+    /// Multiply the counts of short jobs, and the lines of the accounting, by this factor
+    #[arg(long, value_name = "FACTOR", default_value_t = 1.0)]
+    scale: f64,
+    /// Compare only the start of MPI programs
+    #[arg(long)]
+    mpi: bool,
+    /// Measure only this column of short jobs, on its made-up host
     #[arg(long, hide = true)]
-    side: Option<peers::Side>,
+    column: Option<short_jobs::Column>,
+    /// Measure only the job commands with so many waiting jobs, on their made-up host
+    #[arg(long, hide = true)]
+    queue: Option<u64>,
     /// Measure only this scheduler's start of MPI programs, on its made-up hosts
     #[arg(long, hide = true)]
     mpi_side: Option<mpi::Side>,
@@ -72,6 +94,11 @@ impl Drop for Role {
 }
 
 impl Options {
+    /// A count after `--scale`. It is at least 1.
+    fn scaled(&self, count: usize) -> usize {
+        ((count as f64 * self.scale).round() as usize).max(1)
+    }
+
     fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(&self.program);
         command.args(args).env("BRICKYARD_LOG", "warn").stdin(Stdio::null());
@@ -147,38 +174,43 @@ fn report(value: f64, unit: &str, what: &str) {
     println!("{value:9.1} {unit:<4} {what}");
 }
 
-/// Runs this command line again on the made-up hosts of a script in `tests/schedulers`, and returns the figures that it prints.
-/// `side` is the option that selects a scheduler there.
-fn on_made_up_hosts<T: DeserializeOwned>(script: &Path, slots: &str, side: &str) -> Result<T> {
-    let mut command = Command::new(script);
-    command.arg(std::env::current_exe()?).args(std::env::args_os().skip(1)).arg(side);
-    let output = command.env("SLOTS", slots).stdin(Stdio::null()).stderr(Stdio::inherit()).output()?;
-    ensure!(output.status.success(), "the measurement with {side} has failed");
-    Ok(serde_json::from_slice(&output.stdout)?)
+/// The word that selects a value on the command line.
+fn name_of(value: &impl ValueEnum) -> String {
+    value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
 }
 
 pub fn run(options: &Options) -> Result<()> {
-    if let Some(side) = options.side {
-        return peers::measure(options, side);
+    if let Some(column) = options.column {
+        return short_jobs::measure(options, column);
+    }
+    if let Some(waiting) = options.queue {
+        return job_commands::measure(options, waiting);
     }
     if let Some(side) = options.mpi_side {
         return mpi::measure(options, side);
     }
-    if let Some(scripts) = &options.compare {
-        mpi::compare(options, scripts)?;
-        if options.mpi {
-            return Ok(());
-        }
-        peers::compare(options, scripts)?;
-    }
-    let (_up, mount) = options.mount_with(&options.dir, &[])?;
     if options.monitoring {
+        let (_up, mount) = options.mount_with(&options.dir, &[])?;
         return monitoring::agent(options, &mount).and_then(|()| monitoring::dashboard(options, &mount));
     }
-    slurm::measure(options, &mount)?;
-    if options.slurm {
-        return Ok(());
+    let scripts = options.scripts.as_ref().context("give --scripts, or use ./dev bench scheduler")?;
+    let has_short_jobs = options.short_jobs || !options.only.is_empty() || !options.rows.is_empty();
+    let has_commands = options.commands || !options.matching.is_empty();
+    let has_all = !(has_short_jobs || has_commands || options.mpi);
+    if has_all || has_short_jobs {
+        short_jobs::compare(options, scripts)?;
     }
+    if has_all || has_commands {
+        job_commands::compare(options, scripts)?;
+    }
+    if has_all || options.mpi {
+        mpi::compare(options, scripts)?;
+    }
+    if has_all { large_queues(options) } else { Ok(()) }
+}
+
+fn large_queues(options: &Options) -> Result<()> {
+    let (_up, mount) = options.mount_with(&options.dir, &[])?;
     let root = control_directory(mount.join("small"), 10_000)?;
     let passes = synthetic::time_passes(&root, 10_000, 500)?;
     for (what, time) in

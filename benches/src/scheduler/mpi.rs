@@ -2,19 +2,20 @@
 //!
 //! Each scheduler gets two made-up hosts, and the steps run one after the other in one allocation.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 
-use super::peers::{ADDRESS, mount, wait_until};
-use super::{Options, Role, SAMPLES, on_made_up_hosts};
+use super::made_up::{on_hosts, wait_until};
+use super::{Options, Role, SAMPLES};
 use crate::measure::{median, output_of};
 
 const RANKS: &str = "16";
-const SLOTS: &str = "8";
+const SLOTS: usize = 8;
+/// The cluster's own network has nothing else on it.
+const ADDRESS: &str = "127.0.0.1:7000";
 /// The hosts share one network namespace, and both libraries avoid its loopback unless they are given it.
 const VARIABLES: [(&str, &str); 5] = [
     ("UCX_TLS", "posix,tcp,self"),
@@ -62,22 +63,32 @@ fn step_ms(mut salloc: Command, srun: &[&str], program: &Path) -> Result<f64> {
     Ok(median(&output.lines().map(sample).collect::<Result<Vec<_>>>()?))
 }
 
+/// Gives a host a `class=ha` mount of the cluster in `dir`, and returns its control directory.
+fn mount(options: &Options, dir: &Path, host: &str) -> Result<PathBuf> {
+    let at = dir.join(host);
+    let credential = dir.join("data/admin.cred");
+    std::fs::create_dir(&at)?;
+    let settings = format!("class=ha,host={host},cred={},log={}.log", credential.display(), at.display());
+    let mut command = options.command(&["mount", &format!("{ADDRESS}:/")]);
+    ensure!(command.arg(&at).args(["-o", &settings]).stdout(Stdio::null()).status()?.success(), "no mount");
+    Ok(at.join(".cluster"))
+}
+
 /// Each host has a `class=ha` mount. The master and the commands use that of the first.
 fn measure_brickyard(options: &Options) -> Result<Vec<f64>> {
     let dir = options.dir.join("mpi");
     let _up = options.mount_with(&dir, &["--listen", ADDRESS, "--no-dashboard"])?;
     let root = mount(options, &dir, "node1")?;
     let second_root = mount(options, &dir, "node2")?;
-    let pause = Duration::from_millis(50);
     let _master = options.start_master(&root)?;
-    wait_until("the master is active", pause, || Ok(root.join("master/active").exists()))?;
+    wait_until("the master is active", || Ok(root.join("master/active").exists()))?;
     let start_agent = |host: &str, root: &Path| {
         let mut command = Command::new("unshare");
         command.args(["--uts", "sh", "-c", r#"hostname "$0" && exec "$@""#, host]).arg(&options.program);
-        command.args(["agent", "--slots", SLOTS, "--root"]).arg(root);
+        command.args(["agent", "--slots", &SLOTS.to_string(), "--root"]).arg(root);
         command.arg("--spool").arg(dir.join(format!("{host}.spool"))).env("BRICKYARD_LOG", "warn");
         let agent = Role(command.stdin(Stdio::null()).stdout(Stdio::null()).spawn()?);
-        wait_until("the agent is up", pause, || Ok(root.join("status").join(host).exists()))?;
+        wait_until("the agent is up", || Ok(root.join("status").join(host).exists()))?;
         anyhow::Ok(agent)
     };
     let _agents = [start_agent("node1", &root)?, start_agent("node2", &second_root)?];
@@ -110,8 +121,8 @@ pub fn compare(options: &Options, scripts: &Path) -> Result<()> {
         compiler.arg(scripts.join("../clients/ranks.c")).arg("-o").arg(options.dir.join(suffix));
         output_of(&mut compiler)?;
     }
-    let ours: Vec<f64> = on_made_up_hosts(&scripts.join("sandbox"), SLOTS, "--mpi-side=brickyard")?;
-    let theirs: Vec<f64> = on_made_up_hosts(&scripts.join("slurm"), SLOTS, "--mpi-side=slurm")?;
+    let ours: Vec<f64> = on_hosts(options, &scripts.join("sandbox"), SLOTS, "--mpi-side=brickyard")?;
+    let theirs: Vec<f64> = on_hosts(options, &scripts.join("slurm"), SLOTS, "--mpi-side=slurm")?;
     println!("{:>9} {:>11}", "Brickyard", "Slurm");
     for ((library, ours), theirs) in LIBRARIES.iter().zip(ours).zip(theirs) {
         println!("{ours:9.1} {theirs:11.1}  ms for srun with {RANKS} ranks of {} on two hosts", library.name);
