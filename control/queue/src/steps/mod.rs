@@ -29,7 +29,7 @@ use plan::{JobId, RunKey, TaskId};
 use serde::{Deserialize, Serialize};
 
 use crate::paths::QueuePaths;
-pub use record::{Admitted, Record};
+pub use record::{Admitted, Record, TableWatch};
 
 /// How long the log of a run is kept after its last step.
 const KEEP_LOG_MS: i64 = 30 * 86_400_000;

@@ -12,11 +12,13 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{self, Read, Seek};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use files::clock::now_ms;
 use files::disk::{self, Disk};
 use files::layout::{self, Layout, OURS};
 use files::user_dir::UserDir;
+use files::watch::Watch;
 use files::{At, Result};
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
@@ -55,6 +57,23 @@ pub struct Record {
     /// The job's local file, whose number is kept in step with that of a shared record.
     local: Option<File>,
     kept_bytes: u64,
+}
+
+/// See [`Record::watch`].
+#[derive(Debug)]
+pub struct TableWatch {
+    watch: Watch<()>,
+    name: String,
+}
+
+impl TableWatch {
+    /// Returns when the table may have changed, or after `timeout`.
+    pub fn wait(&mut self, timeout: Duration) {
+        let begun = Instant::now();
+        while let Some(left) = timeout.checked_sub(begun.elapsed())
+            && !self.watch.wait(left, &[]).touches_name(&(), |name| name == self.name)
+        {}
+    }
 }
 
 /// A step that has got its resources.
@@ -182,28 +201,44 @@ impl Record {
         done.and_then(|done| unlocked.map(|()| done))
     }
 
+    /// Frees the resources of the steps whose `srun` was killed.
+    ///
+    /// A mount can delay the test of a held lock by a quarter of a second: each task that `srun` starts closes its copy of
+    /// the table, which looks like the release of the lock. So the tests are outside the turn, and no admission waits for them.
+    pub fn forget_killed(&self) -> Result<()> {
+        let mut killed = Vec::new();
+        for number in self.in_turn(|table, _| Ok(Vec::from_iter(table.live.keys().copied())))? {
+            // Only a request for the lock makes the namespace end the session of a dead host.
+            if self.try_lock(step_byte(number))? {
+                self.unlock(step_byte(number))?;
+                killed.push(number);
+            }
+        }
+        if killed.is_empty() {
+            return Ok(());
+        }
+        self.in_turn(|table, lines| {
+            lines.extend(killed.into_iter().filter(|number| table.live.remove(number).is_some()).map(Line::Lost));
+            Ok(())
+        })
+    }
+
+    /// Reports when the table has changed, as at the end of a step.
+    pub fn watch(&self) -> TableWatch {
+        let name = self.path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        TableWatch { watch: Watch::of(self.path.parent().unwrap_or(&self.path)), name }
+    }
+
     /// Gives a step its number and its resources. `None` if other steps have too many of them.
     ///
-    /// It looks for killed steps among all live ones with `tests_all`, and otherwise tests one. `describe` makes the step's
-    /// entry in the log. Call it only until it has admitted a step.
+    /// `describe` makes the step's entry in the log. Call it only until it has admitted a step.
     pub fn admit(
         &self,
         need: &Need,
         hosts: &[Capacity],
-        tests_all: bool,
         describe: impl FnOnce(&Admitted) -> StepInfo,
     ) -> Result<Option<Admitted>> {
         self.in_turn(|table, lines| {
-            let one = table.next as usize % table.live.len().max(1);
-            let tested = table.live.keys().enumerate().filter(|(index, _)| tests_all || *index == one);
-            for number in Vec::from_iter(tested.map(|(_, number)| *number)) {
-                // Only a request for the lock makes the namespace end the session of a dead host.
-                if self.try_lock(step_byte(number))? {
-                    self.unlock(step_byte(number))?;
-                    table.live.remove(&number);
-                    lines.push(Line::Lost(number));
-                }
-            }
             let held: Vec<Part> = table.live.values().flatten().cloned().collect();
             let Some(parts) = steps::choose(need, hosts, &held).filter(|_| table.live.len() < LIVE_MAX)
             else {
@@ -230,7 +265,7 @@ impl Record {
         Ok(number)
     }
 
-    /// Becomes the first of the steps that wait for the same resources, so that only one of them polls. Without `waits` it
+    /// Becomes the first of the steps that wait for the same resources, so that only one of them watches the table. Without `waits` it
     /// returns false if another is first.
     pub fn lead_line(&self, need: &Need, waits: bool) -> Result<bool> {
         if waits { self.lock(line_byte(need)).map(|()| true) } else { self.try_lock(line_byte(need)) }
@@ -310,7 +345,8 @@ mod tests {
             end: None,
         };
         let hosts = [Capacity { cpus: 2, ..Capacity::default() }];
-        let admitted = record.admit(&Need::new(1, 1, 1), &hosts, true, describe).unwrap()?;
+        record.forget_killed().unwrap();
+        let admitted = record.admit(&Need::new(1, 1, 1), &hosts, describe).unwrap()?;
         Some((admitted.number, admitted.parts[0].cpus.first().unwrap()))
     }
 

@@ -17,6 +17,7 @@ use files::watch::POLL;
 use ha::descendants;
 use ha::process_tree::signal_all;
 use ha::sample::Sampler;
+use nix::sys::resource::{UsageWho, getrusage};
 use rustix::process::Signal;
 
 use super::cgroup::{Counters, OutOfMemory};
@@ -36,12 +37,12 @@ fn kib(bytes: u64) -> i64 {
 }
 
 fn own() -> i64 {
-    kib(Sampler::own().memory().peak)
+    getrusage(UsageWho::RUSAGE_SELF).map_or(0, |usage| usage.max_rss())
 }
 
 /// Reports this stage's peak memory to the shepherd.
 pub(super) fn report_stage(mut to: impl Write) -> std::io::Result<()> {
-    writeln!(to, "{STAGE}{}", own())
+    to.write_all(format!("{STAGE}{}\n", own()).as_bytes())
 }
 
 /// What the second stage says: what it had, and then its end without a word (it has become the job) or a refusal.

@@ -5,7 +5,7 @@
 //! these cases.
 
 use std::fs::File;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use files::layout::Layout;
@@ -22,7 +22,8 @@ impl MountProbe {
     /// Opens the file on the current mount.
     pub fn now(root: &Path) -> MountProbe {
         let path = Layout::new(root).id();
-        let id = File::open(&path);
+        // Such a descriptor takes no request to the mount.
+        let id = File::options().read(true).custom_flags(nix::libc::O_PATH).open(&path);
         MountProbe { path, id }
     }
 

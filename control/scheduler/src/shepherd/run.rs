@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use ::steps::relay::NOT_STORED;
 use files::clock::SteadyClock;
-use files::disk::Disk;
+use files::disk::{self, Disk};
 use files::watch::fallback;
 use files::{At, Result};
 use ha::descendants;
@@ -45,6 +45,7 @@ const HOOK_LIMIT: Duration = Duration::from_secs(600);
 const NOTICE_LIMIT: Duration = Duration::from_secs(10);
 /// How long the end of a run waits for the removal of its `TMPDIR`, which then goes on.
 const REMOVAL_WAIT: Duration = Duration::from_secs(5);
+const SCRIPT_MODE: u32 = 0o500;
 /// The exit status of a process that SIGTERM has ended.
 const TERMINATED: i32 = 128 + Signal::TERM.as_raw();
 /// The exit status of a process that was killed.
@@ -372,8 +373,10 @@ impl<'a, 'dir> Run<'a, 'dir> {
             let due = rules.next_due(seen.elapsed).map_or(fallback(), |due| due - seen.elapsed);
             let pause = if is_killed { KILL_PAUSE } else { due };
             let alarm = cgroups.account.as_ref().and_then(Account::alarm);
-            let fds: Vec<_> = [words.pending(), alarm].into_iter().flatten().collect();
-            self.wait(if has_begun { pause.min(sampler.wait()) } else { pause }, &fds);
+            // The stage's end matters only from the first sample on, and a short job is over by then.
+            let until_sample = Some(sampler.wait()).filter(|wait| has_begun || !wait.is_zero());
+            let fds: Vec<_> = words.pending().filter(|_| until_sample.is_none()).into_iter().chain(alarm).collect();
+            self.wait(until_sample.map_or(pause, |wait| wait.min(pause)), &fds);
         }
     }
 
@@ -498,15 +501,21 @@ fn may_enter(dir: &Path, uid: u32) -> bool {
     uid == 0 || dir.ancestors().all(is_open)
 }
 
+/// Whether an earlier run of the series has left the script in the spool as it was.
+fn has_script(dir: &Path, script: &[u8]) -> bool {
+    let path = script_path(dir);
+    path.symlink_metadata().is_ok_and(|meta| meta.mode() & 0o7777 == SCRIPT_MODE)
+        && disk::read_bounded(&path, script.len() as u64).is_ok_and(|found| found.bytes == script)
+}
+
 /// Writes the script into the spool. If the user cannot get there, the spool gets only a link to it.
 fn put_script(dir: &Path, work: &Work, script: &[u8], remover: &mut Remover) -> Result<()> {
-    if work.spec.command.is_some() {
+    if work.spec.command.is_some() || has_script(dir, script) {
         return Ok(());
     }
     let outside =
         if may_enter(dir, work.person.uid) { None } else { scratch::make_script_dir(work, remover)? };
     let path = script_path(outside.as_deref().unwrap_or(dir));
-    // The run before this one may have changed its script.
     Disk::default().remove(&script_path(dir))?;
     if outside.is_some() {
         std::os::unix::fs::symlink(&path, script_path(dir)).at("link to", &path)?;
@@ -514,6 +523,6 @@ fn put_script(dir: &Path, work: &Work, script: &[u8], remover: &mut Remover) -> 
     // No other user may open it before it has its mode.
     let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&path);
     file.and_then(|mut file| file.write_all(script)).at("write", &path)?;
-    std::fs::set_permissions(&path, Permissions::from_mode(0o500)).at("set the mode of", &path)?;
+    std::fs::set_permissions(&path, Permissions::from_mode(SCRIPT_MODE)).at("set the mode of", &path)?;
     own(&path, &work.person)
 }

@@ -125,7 +125,7 @@ impl Remover {
 
     fn discard(&mut self, path: &Path) -> Result<()> {
         // Most jobs leave it empty.
-        if std::fs::remove_dir(path).is_ok() {
+        if std::fs::remove_dir(path).err().is_none_or(|error| error.kind() == std::io::ErrorKind::NotFound) {
             return Ok(());
         }
         let aside = path.with_file_name(format!("{REMOVED}{}", disk::unique()));

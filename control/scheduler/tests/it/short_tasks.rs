@@ -1,14 +1,18 @@
 //! Tasks that the master offers ahead, because their siblings were short.
 
+use plan::accounting::Line;
 use queue::mailbox::{Mailbox, State};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::cluster::{Cluster, eventually};
+use crate::cluster::{Cluster, NOBODY, eventually, is_root};
 
 pub const TESTS: &[(&str, fn())] = &[
     ("short_tasks::each_runs_once_and_only_in_a_free_slot", each_runs_once_and_only_in_a_free_slot),
     ("short_tasks::tasks_behind_a_long_one_are_returned", tasks_behind_a_long_one_are_returned),
     ("short_tasks::new_settings_recall_the_tasks_ahead", new_settings_recall_the_tasks_ahead),
+    ("short_tasks::a_task_leaves_nothing_to_the_next", a_task_leaves_nothing_to_the_next),
+    ("short_tasks::an_order_reaches_only_its_own_task", an_order_reaches_only_its_own_task),
+    ("short_tasks::a_job_with_a_higher_priority_gets_the_next_slot", a_job_with_a_higher_priority_gets_the_next_slot),
 ];
 
 /// Whether the journal has a record with this text.
@@ -60,4 +64,73 @@ fn new_settings_recall_the_tasks_ahead() {
     kill_process(agent, Signal::STOP).unwrap();
     c.configure("scheduler.toml", "[[quota_set]]\nname = 'stop'\nrules = ['to slots=0']\n");
     eventually("the offers are recalled", || (!has_offer_ahead()).then_some(()));
+}
+
+/// Begins the script of an array. `in_series` is true for a task that has followed another under one shepherd.
+const PRELUDE: &str = r#"#!/bin/bash
+task=$SLURM_ARRAY_TASK_ID
+in_series() { [ ${BRICKYARD_SPOOL_DIR##*/} != $BRICKYARD_RUN ]; }
+"#;
+
+/// Each tenth task leaves a process, a file, a changed script, and a high peak of memory, CPU time and I/O.
+fn a_task_leaves_nothing_to_the_next() {
+    const TASK: &str = r#"
+        in_series && echo $task >>followers
+        [ -z "$(ls -A $TMPDIR)" ] && flock -n lock true || exit 1
+        ((task % 10)) && exit 0
+        touch $TMPDIR/left
+        (setsid flock lock sleep 600 &)
+        while flock -n lock true; do :; done
+        dd if=/dev/zero of=/dev/null bs=100M count=1 status=none
+        chmod u+w $0; exec sh -c "echo exit 2 >$0"
+    "#;
+    for memory in ["", "--mem=200M"] {
+        let c = Cluster::running(1);
+        c.script("task", &[PRELUDE, TASK].concat());
+        c.ok(&format!("sbatch --wait --array 1-59 -o /dev/null {memory} task"));
+        let followers = c.text("followers").unwrap();
+        assert!(followers.lines().any(|task| task.ends_with('1')), "no series: {followers}");
+        for line in c.wait_accounted(1, 59) {
+            let line = line.join(":");
+            let line = Line::parse(&line).unwrap();
+            let is_heavy = line.task().unwrap().is_multiple_of(10);
+            // `ru_maxrss` in KiB, `ru_minflt`, `io` in GiB, and `maxvmem` in bytes.
+            let is_high = [(17, 80e3), (22, 20e3), (39, 0.09), (43, 80e6)].map(|(field, high)| line.number(field) > high);
+            assert_eq!(is_high, [is_heavy; 4], "{line:?}");
+        }
+    }
+}
+
+fn an_order_reaches_only_its_own_task() {
+    let c = Cluster::running(1);
+    let task = "if in_series && mkdir once; then echo $task >victim; exec sleep 600; fi\necho $task >>ran\n";
+    c.script("task", &[PRELUDE, task].concat());
+    c.ok("sbatch --array 1-60 -o /dev/null task");
+    let victim = eventually("a task of a series waits", || c.text("victim")?.trim().parse::<u64>().ok());
+    c.ok(&format!("scancel 1_{victim}"));
+    c.wait_gone(1);
+    let mut ran: Vec<u64> = c.text("ran").unwrap().lines().map(|task| task.parse().unwrap()).collect();
+    ran.sort_unstable();
+    assert_eq!(ran, Vec::from_iter((1..=60).filter(|task| *task != victim)));
+    let states = c.ok("sacct -nXP -o state | cut -d' ' -f1 | sort | uniq -c | xargs");
+    assert_eq!(states.trim(), "1 CANCELLED 59 COMPLETED");
+}
+
+/// A task stops its shepherd, so that its series stays open while the other job arrives.
+fn a_job_with_a_higher_priority_gets_the_next_slot() {
+    if !is_root() {
+        return;
+    }
+    let c = Cluster::running(1);
+    let task = "echo task >>order\nif in_series && mkdir once; then kill -STOP $PPID; echo $PPID >shepherd; fi\n";
+    c.script("task", &[PRELUDE, task].concat());
+    c.ok("install -m 666 /dev/null order; sbatch --nice=1000 --array 1-200 -o /dev/null task");
+    let shepherd = eventually("a series is open", || Pid::from_raw(c.text("shepherd")?.trim().parse().ok()?));
+    let before = c.text("order").unwrap();
+    assert_eq!(c.say_as(NOBODY, &["sbatch", "-o", "/dev/null", "--wrap", "echo other >>order"]).code, 0);
+    let runs = c.spool().join("runs");
+    eventually("the series is to end", || runs.read_dir().ok()?.flatten().find(|run| run.path().join("last").exists()));
+    kill_process(shepherd, Signal::CONT).unwrap();
+    c.wait_accounted(1, 200);
+    assert_eq!(c.text("order").unwrap().strip_prefix(&before).unwrap().lines().next(), Some("other"));
 }

@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use files::clock::now_ms;
-use files::watch::POLL;
+use files::watch::fallback;
 use plan::slurm::State;
 use plan::steps::Part;
 use queue::steps::{Admitted, Record, StepEnd, StepInfo, StepUsage};
@@ -20,8 +20,6 @@ use super::layout::Shape;
 use crate::slurm::allocation::End;
 use crate::{Failure, warn};
 
-/// The longest pause of a step that waits.
-const RETRY_WITHIN: Duration = Duration::from_millis(250);
 /// The reports of all hosts that arrive within this time are written together.
 const GATHER_FOR: Duration = Duration::from_millis(500);
 /// The most characters of a step's name in the record.
@@ -60,45 +58,43 @@ fn describe(args: &Args, job: &Job, shape: &Shape, admitted: &Admitted) -> StepI
 /// `None` if the time of `--immediate` is up.
 fn wait_in(record: Record, args: &Args, job: &Job, shape: &Shape) -> files::Result<Option<Seat>> {
     let need = &shape.need;
-    let admit = |tests_all| {
-        record.admit(need, &shape.hosts, tests_all, |admitted| describe(args, job, shape, admitted))
-    };
-    if let Some(admitted) = admit(false)? {
+    let admit = || record.admit(need, &shape.hosts, |admitted| describe(args, job, shape, admitted));
+    if let Some(admitted) = admit()? {
         return Ok(Some(Seat { record: Some(record), admitted }));
     }
     let begun = Instant::now();
-    let mut is_first = args.patience.is_some() || record.lead_line(need, false)?;
-    let mut tested: Option<Instant> = None;
-    let mut pause = Duration::from_millis(10);
-    let mut has_waited = false;
-    loop {
-        let tests_all = is_first && tested.is_none_or(|at| at.elapsed() >= POLL);
-        tested = if tests_all { Some(Instant::now()) } else { tested };
-        if is_first && let Some(admitted) = admit(tests_all)? {
-            record.leave_line(need)?;
-            if has_waited {
-                args.voice.info(&format!("Step created for job {}", job.id));
-            }
-            return Ok(Some(Seat { record: Some(record), admitted }));
-        }
-        if args.patience.is_some_and(|patience| begun.elapsed() >= patience) {
-            return Ok(None);
-        }
-        if !std::mem::replace(&mut has_waited, true) {
+    let mut has_told = false;
+    let mut tell = || {
+        if !std::mem::replace(&mut has_told, true) {
             let id = job.id;
-            args.voice.info(&format!(
-                "Job {id} step creation temporarily disabled, retrying (Requested nodes are busy)"
-            ));
+            args.voice.info(&format!("Job {id} step creation temporarily disabled, retrying (Requested nodes are busy)"));
         }
-        if is_first {
-            std::thread::sleep(pause);
-            pause = RETRY_WITHIN.min(pause * 2);
-        } else {
-            is_first = record.lead_line(need, true)?;
-            // The step before this one has just tested them.
-            tested = Some(Instant::now());
-        }
+    };
+    if args.patience.is_none() && !record.lead_line(need, false)? {
+        tell();
+        record.lead_line(need, true)?;
     }
+    let mut watch = record.watch();
+    let mut next_test = Instant::now() + fallback() / 4;
+    let admitted = loop {
+        let left = args.patience.map_or(Duration::MAX, |patience| patience.saturating_sub(begun.elapsed()));
+        // No event reports a step that was killed.
+        if left.is_zero() || Instant::now() >= next_test {
+            record.forget_killed()?;
+            next_test = Instant::now() + fallback();
+        }
+        match admit()? {
+            Some(admitted) => break admitted,
+            None if left.is_zero() => return Ok(None),
+            None => tell(),
+        }
+        watch.wait(left.min(next_test.saturating_duration_since(Instant::now())));
+    };
+    record.leave_line(need)?;
+    if has_told {
+        args.voice.info(&format!("Step created for job {}", job.id));
+    }
+    Ok(Some(Seat { record: Some(record), admitted }))
 }
 
 /// Waits until the job has the resources for the step.

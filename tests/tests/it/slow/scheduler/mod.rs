@@ -6,4 +6,6 @@ pub mod comparison;
 pub mod failover;
 pub mod guard;
 pub mod hostile;
+pub mod series;
 pub mod services;
+pub mod waits;
