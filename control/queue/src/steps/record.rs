@@ -218,7 +218,9 @@ impl Record {
             return Ok(());
         }
         self.in_turn(|table, lines| {
-            lines.extend(killed.into_iter().filter(|number| table.live.remove(number).is_some()).map(Line::Lost));
+            lines.extend(
+                killed.into_iter().filter(|number| table.live.remove(number).is_some()).map(Line::Lost),
+            );
             Ok(())
         })
     }

@@ -375,7 +375,8 @@ impl<'a, 'dir> Run<'a, 'dir> {
             let alarm = cgroups.account.as_ref().and_then(Account::alarm);
             // The stage's end matters only from the first sample on, and a short job is over by then.
             let until_sample = Some(sampler.wait()).filter(|wait| has_begun || !wait.is_zero());
-            let fds: Vec<_> = words.pending().filter(|_| until_sample.is_none()).into_iter().chain(alarm).collect();
+            let fds: Vec<_> =
+                words.pending().filter(|_| until_sample.is_none()).into_iter().chain(alarm).collect();
             self.wait(until_sample.map_or(pause, |wait| wait.min(pause)), &fds);
         }
     }

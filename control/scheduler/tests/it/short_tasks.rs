@@ -12,7 +12,10 @@ pub const TESTS: &[(&str, fn())] = &[
     ("short_tasks::new_settings_recall_the_tasks_ahead", new_settings_recall_the_tasks_ahead),
     ("short_tasks::a_task_leaves_nothing_to_the_next", a_task_leaves_nothing_to_the_next),
     ("short_tasks::an_order_reaches_only_its_own_task", an_order_reaches_only_its_own_task),
-    ("short_tasks::a_job_with_a_higher_priority_gets_the_next_slot", a_job_with_a_higher_priority_gets_the_next_slot),
+    (
+        "short_tasks::a_job_with_a_higher_priority_gets_the_next_slot",
+        a_job_with_a_higher_priority_gets_the_next_slot,
+    ),
 ];
 
 /// Whether the journal has a record with this text.
@@ -95,7 +98,8 @@ fn a_task_leaves_nothing_to_the_next() {
             let line = Line::parse(&line).unwrap();
             let is_heavy = line.task().unwrap().is_multiple_of(10);
             // `ru_maxrss` in KiB, `ru_minflt`, `io` in GiB, and `maxvmem` in bytes.
-            let is_high = [(17, 80e3), (22, 20e3), (39, 0.09), (43, 80e6)].map(|(field, high)| line.number(field) > high);
+            let is_high = [(17, 80e3), (22, 20e3), (39, 0.09), (43, 80e6)]
+                .map(|(field, high)| line.number(field) > high);
             assert_eq!(is_high, [is_heavy; 4], "{line:?}");
         }
     }
@@ -122,14 +126,17 @@ fn a_job_with_a_higher_priority_gets_the_next_slot() {
         return;
     }
     let c = Cluster::running(1);
-    let task = "echo task >>order\nif in_series && mkdir once; then kill -STOP $PPID; echo $PPID >shepherd; fi\n";
+    let task =
+        "echo task >>order\nif in_series && mkdir once; then kill -STOP $PPID; echo $PPID >shepherd; fi\n";
     c.script("task", &[PRELUDE, task].concat());
     c.ok("install -m 666 /dev/null order; sbatch --nice=1000 --array 1-200 -o /dev/null task");
     let shepherd = eventually("a series is open", || Pid::from_raw(c.text("shepherd")?.trim().parse().ok()?));
     let before = c.text("order").unwrap();
     assert_eq!(c.say_as(NOBODY, &["sbatch", "-o", "/dev/null", "--wrap", "echo other >>order"]).code, 0);
     let runs = c.spool().join("runs");
-    eventually("the series is to end", || runs.read_dir().ok()?.flatten().find(|run| run.path().join("last").exists()));
+    eventually("the series is to end", || {
+        runs.read_dir().ok()?.flatten().find(|run| run.path().join("last").exists())
+    });
     kill_process(shepherd, Signal::CONT).unwrap();
     c.wait_accounted(1, 200);
     assert_eq!(c.text("order").unwrap().strip_prefix(&before).unwrap().lines().next(), Some("other"));

@@ -67,7 +67,9 @@ fn wait_in(record: Record, args: &Args, job: &Job, shape: &Shape) -> files::Resu
     let mut tell = || {
         if !std::mem::replace(&mut has_told, true) {
             let id = job.id;
-            args.voice.info(&format!("Job {id} step creation temporarily disabled, retrying (Requested nodes are busy)"));
+            args.voice.info(&format!(
+                "Job {id} step creation temporarily disabled, retrying (Requested nodes are busy)"
+            ));
         }
     };
     if args.patience.is_none() && !record.lead_line(need, false)? {

@@ -79,9 +79,11 @@ fn judge(fleet: &Fleet, dir: &str) -> Result<usize> {
         let (task, run) = name.strip_prefix("1.").and_then(|rest| rest.split_once('.')).context("no run")?;
         ensure!(runs.entry(task.parse()?).or_default().insert(run.parse()?), "{name} has begun twice");
     }
-    let last_runs = runs.iter().flat_map(|(task, runs)| runs.last().map(|last| format!("{task} {}", last - 1)));
+    let last_runs =
+        runs.iter().flat_map(|(task, runs)| runs.last().map(|last| format!("{task} {}", last - 1)));
     // The fields `failed`, `task_number` and `exit_status`. A run that is lost has a line that is not the task's end.
-    let ends = fleet.nodes[0].sh(&format!("awk -F: '$12 == 0 {{ print $36, $13 }}' {ROOT}/accounting | sort -n"))?;
+    let ends =
+        fleet.nodes[0].sh(&format!("awk -F: '$12 == 0 {{ print $36, $13 }}' {ROOT}/accounting | sort -n"))?;
     ensure!(runs.len() as u64 == TASKS && ends.lines().eq(last_runs), "{runs:?}\n{ends}");
     Ok(runs.values().filter(|runs| runs.len() > 1).count())
 }
@@ -140,7 +142,8 @@ fn a_fenced_series_writes_nothing_and_begins_no_run() -> Result<()> {
     let tried = fleet.nodes[1].until(&format!("cat {dir}/tried"), "status")?;
     ensure!(tried != "status 0" && fleet.nodes[0].sh("ls")? == "task", "{tried}");
     fleet.nodes[1].sh(&format!("kill -CONT {shepherd}"))?;
-    fleet.nodes[1].until(&format!("grep -qs '^State:.[^Z]' /proc/{shepherd}/status || echo ended"), "ended")?;
+    fleet.nodes[1]
+        .until(&format!("grep -qs '^State:.[^Z]' /proc/{shepherd}/status || echo ended"), "ended")?;
     ensure!(std::fs::read(format!("{dir}/runs"))? == runs, "the shepherd has begun another run");
     fleet.finish()
 }

@@ -22,7 +22,10 @@ const SCRIPTS: [(&str, &str); 12] = [
     ("salloc -Q -N2 brickyard srun hostname | sort | xargs", "node1 node2"),
     ("scancel $(salloc --no-shell 2>&1 | grep -oE '[0-9]+$'); echo done", "done"),
     ("salloc -Q -n2 bash -c 'seq 4 | xargs -P4 -I{} brickyard srun -Q -n1 sleep 0.2'; echo done", "done"),
-    ("sbatch -Q -W -o out -n2 --wrap 'for _ in 1 2 3; do srun -Q -n2 sleep 0.2 & done; wait; echo in'; cat out", "in"),
+    (
+        "sbatch -Q -W -o out -n2 --wrap 'for _ in 1 2 3; do srun -Q -n2 sleep 0.2 & done; wait; echo in'; cat out",
+        "in",
+    ),
 ];
 
 #[test]
@@ -41,7 +44,8 @@ fn no_command_waits_for_a_poll() -> Result<()> {
     for node in &fleet.nodes[..2] {
         for (script, expected) in SCRIPTS {
             let repeated = format!("export {SLOW_POLLS}=1\n{functions}for _ in 1 2 3 4; do {script}; done");
-            let output = node.script(&repeated).limit(WITHIN).ok().with_context(|| format!("`{script}`"))?.text();
+            let output =
+                node.script(&repeated).limit(WITHIN).ok().with_context(|| format!("`{script}`"))?.text();
             ensure!(output.lines().eq([expected; 4]), "`{script}` prints {output:?}");
         }
     }
