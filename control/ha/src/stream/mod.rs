@@ -146,13 +146,11 @@ pub struct Sender {
     paths: Paths,
     segment: u64,
     length: u64,
-    /// No peer waits for the next frame, because it comes before the stream has its name.
-    is_first: bool,
 }
 
 impl Sender {
     fn new(paths: Paths) -> Sender {
-        Sender { is_first: paths.own == "client", paths, segment: 0, length: 0 }
+        Sender { paths, segment: 0, length: 0 }
     }
 
     /// Waits while the peer is a whole window behind.
@@ -176,11 +174,10 @@ impl Sender {
                 File::options().append(true).create(true).mode(0o600).open(&path).at("open", &path)?;
             file.write_all(&bytes).at("write", &path)?;
             self.length += bytes.len() as u64;
-            if !self.is_first && !wakeup::is_listening(&self.paths.dir, self.paths.peer) {
+            if !wakeup::is_listening(&self.paths.dir, self.paths.peer) {
                 file.sync_data().at("sync", &path)?;
             }
             nix::unistd::close(file).at("write", &path)?;
-            self.is_first = false;
             let _the_watch_reports_it_too = wakeup::send(&self.paths.dir, self.paths.peer);
         }
         Ok(())

@@ -3,6 +3,13 @@
 use super::{FIELDS, FROM_ZERO};
 use crate::JobId;
 
+/// Splits at the colons. `str::split` is slow for such short fields.
+fn split(text: &str) -> impl Iterator<Item = &str> {
+    let mut start = 0;
+    let ends = memchr::memchr_iter(b':', text.as_bytes()).chain([text.len()]);
+    ends.map(move |end| &text[std::mem::replace(&mut start, end + 1)..end])
+}
+
 /// A whole line.
 #[derive(Debug)]
 pub struct Line<'a>(Vec<&'a str>);
@@ -10,7 +17,8 @@ pub struct Line<'a>(Vec<&'a str>);
 impl<'a> Line<'a> {
     /// Splits a line, with or without its newline. `None` for other text.
     pub fn parse(text: &'a str) -> Option<Line<'a>> {
-        let fields: Vec<&str> = text.trim_end_matches('\n').split(':').collect();
+        let mut fields = Vec::with_capacity(FIELDS + 1);
+        fields.extend(split(text.trim_end_matches('\n')));
         (fields.len() >= FIELDS && !text.starts_with('#')).then_some(Line(fields))
     }
 
@@ -46,7 +54,7 @@ pub struct Head<'a> {
 impl<'a> Head<'a> {
     /// `None` for other text.
     pub fn parse(text: &'a str) -> Option<Head<'a>> {
-        let mut fields = text.split(':');
+        let mut fields = split(text);
         Some(Head {
             owner: fields.nth(3)?,
             job: JobId(fields.nth(1)?.parse().ok()?),

@@ -6,6 +6,7 @@ use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::string::FromUtf8Error;
 
 pub(super) const BLOCK: u64 = 256 << 10;
 /// No line is this long, so a file with one is no accounting file.
@@ -61,12 +62,8 @@ pub(super) fn read_backwards(
             size *= 2;
             continue;
         };
-        if String::from_utf8_lossy(&block[first..])
-            .split_inclusive('\n')
-            .rev()
-            .try_for_each(&mut take)
-            .is_break()
-        {
+        block.drain(..first);
+        if text_of(block).split_inclusive('\n').rev().try_for_each(&mut take).is_break() {
             return Ok(ControlFlow::Break(()));
         }
         *end = start + first as u64;
@@ -74,15 +71,20 @@ pub(super) fn read_backwards(
     Ok(ControlFlow::Continue(()))
 }
 
+/// Several times as fast as `from_utf8_lossy`.
+fn text_of(bytes: Vec<u8>) -> String {
+    String::from_utf8(bytes).unwrap_or_else(FromUtf8Error::into_utf8_lossy)
+}
+
 fn line_of(file: &mut impl BufRead) -> io::Result<Option<String>> {
     let mut bytes = Vec::new();
     file.take(LINE_MAX).read_until(b'\n', &mut bytes)?;
-    Ok((!bytes.is_empty()).then(|| String::from_utf8_lossy(&bytes).into_owned()))
+    Ok((!bytes.is_empty()).then(|| text_of(bytes)))
 }
 
 /// The lines of a file with their newlines, the oldest first.
 pub fn lines(file: impl Read) -> impl Iterator<Item = io::Result<String>> {
-    let mut file = BufReader::new(file);
+    let mut file = BufReader::with_capacity(BLOCK as usize, file);
     std::iter::from_fn(move || line_of(&mut file).transpose())
 }
 

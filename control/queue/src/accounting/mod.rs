@@ -10,7 +10,7 @@
 
 mod file;
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Seek, Write};
 use std::ops::ControlFlow;
 use std::os::unix::fs::MetadataExt;
@@ -110,7 +110,7 @@ pub fn search_until(
     if recent.iter().rev().try_for_each(|line| examine(line)).is_break() {
         return Ok(());
     }
-    let recent: HashSet<&str> = recent.iter().map(String::as_str).collect();
+    let recent: BTreeSet<&str> = recent.iter().map(String::as_str).collect();
     // The master may still be writing a line that lacks its newline.
     let is_new = |line: &str| match line.ends_with('\n') {
         true => !recent.contains(line),

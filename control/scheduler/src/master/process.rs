@@ -33,7 +33,7 @@ pub(super) const LOCK_POLL: Duration = Duration::from_millis(100);
 /// How long a master that has stepped down leaves the lock to the others.
 const STEP_DOWN_PAUSE: Duration = Duration::from_secs(3);
 /// Under load, the rounds begin this far apart, so that each commits a group of decisions.
-const GROUP_EVERY: Duration = Duration::from_millis(20);
+const GROUP_EVERY: Duration = Duration::from_millis(40);
 
 /// Runs the master until `stop` is set. While another master is active, it stands by.
 ///
