@@ -289,7 +289,9 @@ fn store(
 ) -> Result<(), Refusal> {
     let not_stored = |text: String| Refusal::NotStored(Failure::new(text));
     let rollbacks = rollback::count(layout.root())?;
-    rollback::check_rebuilt(layout.root())?;
+    if rollbacks > Some(0) {
+        rollback::check_rebuilt(layout.root())?;
+    }
     let key = own_key(layout)?;
     for _ in 0..CLAIMS_MAX {
         let begin = boot_seconds();
