@@ -9,7 +9,7 @@
 //! The caller chooses the directory and the name. Jobs have their streams in the control directory, and a VM in its own.
 //!
 //! 1. Frames arrive whole and in order. A sender closes its segment after each frame, which makes the frame visible on
-//!    other hosts. It also syncs the segment unless the peer is on its own host, which makes the mounts report it at once.
+//!    other hosts. It also syncs the segment unless the peer uses the same mount, which makes the mounts report it at once.
 //!    `frames_arrive_in_order_across_segments`
 //! 2. A stream takes bounded space: the receiver removes each segment that it has read, and the sender waits for that.
 //! 3. Each end notices the death of the other. `the_end_of_the_peer_ends_the_stream`
@@ -45,6 +45,8 @@ pub const CHUNK_BYTES: usize = 256 << 10;
 #[derive(Debug, Clone)]
 struct Paths {
     dir: PathBuf,
+    /// That of the mount.
+    device: u64,
     own: &'static str,
     peer: &'static str,
 }
@@ -75,7 +77,8 @@ impl Stream {
             return Err(Error::Format { path: new, reason: "it exists already".into() });
         }
         let presence = Presence::enter(new.join("client"))?;
-        let mut sender = Sender::new(Paths { dir: new.clone(), own: "client", peer: "server" });
+        let device = new.metadata().at("stat", &new)?.dev();
+        let mut sender = Sender::new(Paths { dir: new.clone(), device, own: "client", peer: "server" });
         sender.send(&Frame::Start(start))?;
         sender.paths.dir = streams.join(name);
         disk.rename(&new, &sender.paths.dir)?;
@@ -84,8 +87,9 @@ impl Stream {
 
     /// Becomes the server end of a stream of the calling user.
     pub fn accept(streams: &Path, name: &str) -> Result<(Stream, Sender)> {
-        let paths = Paths { dir: streams.join(name), own: "server", peer: "client" };
-        let found = paths.dir.symlink_metadata().at("find", &paths.dir)?;
+        let dir = streams.join(name);
+        let found = dir.symlink_metadata().at("find", &dir)?;
+        let paths = Paths { dir, device: found.dev(), own: "server", peer: "client" };
         // The parent is sticky or the user's own, so no other user can replace the directory after this check.
         if !found.is_dir() || found.uid() != rustix::process::geteuid().as_raw() || found.mode() & 0o077 != 0
         {
@@ -106,7 +110,7 @@ impl Stream {
     /// Reads the peer's frames from the first one on.
     pub fn receiver(&self) -> Receiver {
         let watch = Watch::of(&self.paths.dir);
-        let wakeups = wakeup::Listener::bind(&self.paths.dir, self.paths.own)
+        let wakeups = wakeup::Listener::bind(&self.paths)
             .inspect_err(|error| tracing::debug!(%error, "only the watch reports the peer's frames"))
             .ok();
         let (paths, frames) = (self.paths.clone(), VecDeque::new());
@@ -174,11 +178,11 @@ impl Sender {
                 File::options().append(true).create(true).mode(0o600).open(&path).at("open", &path)?;
             file.write_all(&bytes).at("write", &path)?;
             self.length += bytes.len() as u64;
-            if !wakeup::is_listening(&self.paths.dir, self.paths.peer) {
+            if !wakeup::is_listening(&self.paths) {
                 file.sync_data().at("sync", &path)?;
             }
             nix::unistd::close(file).at("write", &path)?;
-            let _the_watch_reports_it_too = wakeup::send(&self.paths.dir, self.paths.peer);
+            let _the_watch_reports_it_too = wakeup::send(&self.paths);
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Wakes the other end of a stream if it is on this host.
+//! Wakes the other end of a stream if it uses the same mount.
 //!
 //! A mount reports a write only when the data is durable, which takes a sync or up to 100 ms. So each end
 //! also listens on an abstract Unix socket. A datagram there carries no data, and the stream works without it.
@@ -8,27 +8,28 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
-use std::path::Path;
+
+use super::Paths;
 
 /// The most datagrams that one wait takes. Any user of the host can send them.
 const TAKEN_MAX: usize = 64;
 
 /// The two ends may reach the stream's directory by different paths.
-fn address(stream: &Path, end: &str) -> io::Result<SocketAddr> {
-    let name = crc32c::crc32c(stream.file_name().unwrap_or_default().as_bytes());
-    SocketAddr::from_abstract_name(format!("brickyard-stream.{name:08x}.{end}"))
+fn address(stream: &Paths, end: &str) -> io::Result<SocketAddr> {
+    let name = crc32c::crc32c(stream.dir.file_name().unwrap_or_default().as_bytes());
+    SocketAddr::from_abstract_name(format!("brickyard-stream.{:x}.{name:08x}.{end}", stream.device))
 }
 
-/// Wakes an end of the stream in the directory `stream`. It fails if that end is on another host, or has enough datagrams.
-pub(super) fn send(stream: &Path, end: &str) -> io::Result<()> {
+/// Wakes the peer. It fails if the peer uses another mount, or has enough datagrams.
+pub(super) fn send(stream: &Paths) -> io::Result<()> {
     let socket = UnixDatagram::unbound()?;
     socket.set_nonblocking(true)?;
-    socket.send_to_addr(&[], &address(stream, end)?).map(drop)
+    socket.send_to_addr(&[], &address(stream, stream.peer)?).map(drop)
 }
 
-/// Whether an end of that stream is on this host.
-pub(super) fn is_listening(stream: &Path, end: &str) -> bool {
-    UnixDatagram::unbound().and_then(|socket| socket.connect_addr(&address(stream, end)?)).is_ok()
+/// Whether the peer uses this mount.
+pub(super) fn is_listening(stream: &Paths) -> bool {
+    UnixDatagram::unbound().and_then(|socket| socket.connect_addr(&address(stream, stream.peer)?)).is_ok()
 }
 
 /// The socket of one end.
@@ -36,8 +37,8 @@ pub(super) fn is_listening(stream: &Path, end: &str) -> bool {
 pub(super) struct Listener(UnixDatagram);
 
 impl Listener {
-    pub fn bind(stream: &Path, end: &str) -> io::Result<Listener> {
-        let socket = UnixDatagram::bind_addr(&address(stream, end)?)?;
+    pub fn bind(stream: &Paths) -> io::Result<Listener> {
+        let socket = UnixDatagram::bind_addr(&address(stream, stream.own)?)?;
         socket.set_nonblocking(true)?;
         Ok(Listener(socket))
     }

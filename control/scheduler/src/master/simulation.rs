@@ -380,12 +380,13 @@ impl World {
             };
             self.agent = crashed(open());
         }
+        let may_be_down = self.may_be_down();
         let Some(agent) = &mut self.agent else {
             self.crashes += 1;
             return;
         };
         let master = Arc::new(Mutex::new(self.master.take()));
-        if self.may_be_down() && self.rng.u64(..6) == 0 {
+        if may_be_down && self.rng.u64(..6) == 0 {
             let master = master.clone();
             let interlude = move || {
                 master.lock().take_if(|master| crashed(declare_down(master)).is_none());
