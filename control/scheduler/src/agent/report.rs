@@ -12,6 +12,7 @@ use plan::RunKey;
 use queue::paths::QueuePaths;
 use queue::reports::{Batch, End};
 
+use super::series::Series;
 use super::{Agent, Local};
 
 /// The longest time between two reports while a series runs.
@@ -70,10 +71,7 @@ impl Agent {
         for (key, _) in &batch.started {
             self.runs.entry(*key).and_modify(|local| local.start_reported = true);
         }
-        self.runs
-            .values_mut()
-            .filter_map(|local| local.series.as_mut())
-            .for_each(|series| series.unreported.clear());
+        self.runs.values_mut().filter_map(|local| local.series.as_deref_mut()).for_each(Series::note_report);
     }
 }
 

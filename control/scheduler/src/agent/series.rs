@@ -34,16 +34,25 @@ pub(super) struct Series {
     /// Those of them that the shepherd has not got yet.
     unsent: Vec<Next>,
     /// The runs that have ended since the last report.
-    pub unreported: Vec<RunKey>,
+    unreported: Vec<RunKey>,
+    /// It has got runs since the last report.
+    is_fed: bool,
     successions: Reader<Succession>,
     is_asked_to_close: bool,
 }
 
 impl Series {
     fn new(dir: &Path, pattern: Option<Assignment>, queued: VecDeque<RunKey>) -> Series {
-        let successions = series::successions(dir);
-        let (unsent, unreported) = Default::default();
-        Series { pattern, given: 0, queued, unsent, unreported, successions, is_asked_to_close: false }
+        Series {
+            pattern,
+            given: 0,
+            queued,
+            unsent: Vec::new(),
+            unreported: Vec::new(),
+            is_fed: false,
+            successions: series::successions(dir),
+            is_asked_to_close: false,
+        }
     }
 
     /// Lets runs like that of `pattern` follow the one in `dir`.
@@ -56,9 +65,14 @@ impl Series {
         Ok(Series::new(dir, None, series::queued(dir).read()?.iter().map(|next| next.key).collect()))
     }
 
-    /// Whether half of its runs are used up, so that the master has to hear of them.
+    /// Whether half of its runs are used up, and a report may bring more.
     pub fn is_low(&self) -> bool {
-        self.unreported.len() >= self.queued.len()
+        self.is_fed && self.unreported.len() >= self.queued.len()
+    }
+
+    pub fn note_report(&mut self) {
+        self.unreported.clear();
+        self.is_fed = false;
     }
 
     fn accepts(&mut self, assignment: &Assignment) -> bool {
@@ -87,6 +101,7 @@ impl Agent {
         let fitting = open.filter_map(|series| series.accepts(assignment).then_some(series));
         let Some(series) = fitting.min_by_key(|series| series.queued.len()) else { return false };
         series.given += 1;
+        series.is_fed = true;
         series.queued.push_back(assignment.key);
         series.unsent.push(Next::of(assignment.key, &assignment.grant));
         true

@@ -5,6 +5,7 @@ use queue::mailbox::{Mailbox, State};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::cluster::{Cluster, NOBODY, eventually, is_root};
+use crate::srun::run as slurm;
 
 pub const TESTS: &[(&str, fn())] = &[
     ("short_tasks::each_runs_once_and_only_in_a_free_slot", each_runs_once_and_only_in_a_free_slot),
@@ -90,7 +91,7 @@ fn a_task_leaves_nothing_to_the_next() {
     for memory in ["", "--mem=200M"] {
         let c = Cluster::running(1);
         c.script("task", &[PRELUDE, TASK].concat());
-        c.ok(&format!("sbatch --wait --array 1-59 -o /dev/null {memory} task"));
+        slurm(&c, &format!("sbatch --wait --array 1-59 -o /dev/null {memory} task"));
         let followers = c.text("followers").unwrap();
         assert!(followers.lines().any(|task| task.ends_with('1')), "no series: {followers}");
         for line in c.wait_accounted(1, 59) {
@@ -109,14 +110,14 @@ fn an_order_reaches_only_its_own_task() {
     let c = Cluster::running(1);
     let task = "if in_series && mkdir once; then echo $task >victim; exec sleep 600; fi\necho $task >>ran\n";
     c.script("task", &[PRELUDE, task].concat());
-    c.ok("sbatch --array 1-60 -o /dev/null task");
+    slurm(&c, "sbatch --array 1-60 -o /dev/null task");
     let victim = eventually("a task of a series waits", || c.text("victim")?.trim().parse::<u64>().ok());
-    c.ok(&format!("scancel 1_{victim}"));
+    slurm(&c, &format!("scancel 1_{victim}"));
     c.wait_gone(1);
     let mut ran: Vec<u64> = c.text("ran").unwrap().lines().map(|task| task.parse().unwrap()).collect();
     ran.sort_unstable();
     assert_eq!(ran, Vec::from_iter((1..=60).filter(|task| *task != victim)));
-    let states = c.ok("sacct -nXP -o state | cut -d' ' -f1 | sort | uniq -c | xargs");
+    let states = slurm(&c, "sacct -nXP -o state | cut -d' ' -f1 | sort | uniq -c | xargs");
     assert_eq!(states.trim(), "1 CANCELLED 59 COMPLETED");
 }
 
@@ -129,7 +130,7 @@ fn a_job_with_a_higher_priority_gets_the_next_slot() {
     let task =
         "echo task >>order\nif in_series && mkdir once; then kill -STOP $PPID; echo $PPID >shepherd; fi\n";
     c.script("task", &[PRELUDE, task].concat());
-    c.ok("install -m 666 /dev/null order; sbatch --nice=1000 --array 1-200 -o /dev/null task");
+    slurm(&c, "install -m 666 /dev/null order; sbatch --nice=1000 --array 1-200 -o /dev/null task");
     let shepherd = eventually("a series is open", || Pid::from_raw(c.text("shepherd")?.trim().parse().ok()?));
     let before = c.text("order").unwrap();
     assert_eq!(c.say_as(NOBODY, &["sbatch", "-o", "/dev/null", "--wrap", "echo other >>order"]).code, 0);

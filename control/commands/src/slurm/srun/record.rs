@@ -81,14 +81,16 @@ fn wait_in(record: Record, args: &Args, job: &Job, shape: &Shape) -> files::Resu
     let admitted = loop {
         let left = args.patience.map_or(Duration::MAX, |patience| patience.saturating_sub(begun.elapsed()));
         // No event reports a step that was killed.
-        if left.is_zero() || Instant::now() >= next_test {
+        let is_due = left.is_zero() || Instant::now() >= next_test;
+        if is_due {
             record.forget_killed()?;
             next_test = Instant::now() + fallback();
         }
         match admit()? {
             Some(admitted) => break admitted,
             None if left.is_zero() => return Ok(None),
-            None => tell(),
+            None if is_due => tell(),
+            None => {}
         }
         watch.wait(left.min(next_test.saturating_duration_since(Instant::now())));
     };
