@@ -5,7 +5,7 @@
 //! 2. Such a run is returned if it finds no place in time (`tasks_behind_a_long_one_are_returned`).
 //! 3. After a boot, a run that was taken and has no exit record is lost, whatever else the spool says.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use files::clock::now_ms;
@@ -94,6 +94,17 @@ impl Agent {
         let mut taken = Vec::new();
         // The lanes in which a run waits for a place. No later one may pass it.
         let mut blocked = BTreeSet::new();
+        let mut ahead: BTreeMap<Option<String>, usize> = BTreeMap::new();
+        // The jobs that the master takes for short.
+        let mut short_jobs = BTreeSet::from_iter(queued.iter().map(|key| key.job));
+        for (key, state) in &new {
+            if let State::Offered(offer) = state
+                && offer.turn.is_some()
+            {
+                *ahead.entry(offer.lane.clone()).or_default() += 1;
+                short_jobs.insert(key.job);
+            }
+        }
         for (key, state) in new {
             let Offer { assignment, lane, turn } = match state {
                 State::Offered(offer) => *offer,
@@ -108,10 +119,12 @@ impl Agent {
             };
             let mut predecessor = None;
             if turn.is_some() && !self.inbox.has_order(key, Order::Kill) {
+                let left = ahead.entry(lane.clone()).or_default();
+                let offers = std::mem::replace(left, left.saturating_sub(1));
                 predecessor = self.vacancy(lane.as_deref()).filter(|_| !self.is_closing);
                 if predecessor.is_none() {
                     let may_queue = !blocked.contains(&lane) && self.inbox.is_unchanged(key);
-                    if may_queue && self.queue_in_series(lane.as_deref(), &assignment) {
+                    if may_queue && self.queue_in_series(lane.as_deref(), &assignment, offers) {
                         continue;
                     }
                     blocked.insert(lane);
@@ -122,7 +135,7 @@ impl Agent {
                     continue;
                 }
             }
-            let may_lead = has_series && assignment.rerun && predecessor.is_some();
+            let may_lead = has_series && assignment.rerun && short_jobs.contains(&key.job);
             self.accept(assignment, may_lead)?;
             let Some(local) = self.runs.get_mut(&key).filter(|local| local.exit.is_none()) else { continue };
             local.lane = lane;

@@ -16,7 +16,7 @@ use super::series::Series;
 use super::{Agent, Local};
 
 /// The longest time between two reports while a series runs.
-const REPORT_EVERY: Duration = Duration::from_millis(500);
+const REPORT_EVERY: Duration = Duration::from_secs(1);
 /// How often the agent looks at an open series. A shepherd does not wake it between two runs.
 const FOLLOW_EVERY: Duration = Duration::from_millis(50);
 

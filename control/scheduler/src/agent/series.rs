@@ -7,6 +7,7 @@
 //!    (`every_job_ends_once_whatever_crashes_where`).
 //! 2. An order, a recall or a withdrawal of any of its runs closes a series. Orders are passed on only when the run that
 //!    gets them is known (`an_order_reaches_only_its_own_task`).
+//! 3. Each slot gets a series and its share of the runs (`each_slot_gets_its_share_of_short_tasks`).
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -17,6 +18,7 @@ use plan::RunKey;
 use queue::message::Assignment;
 
 use super::{Agent, Launch, Local};
+use crate::config::SHORT;
 use crate::series::{self, Next, Reader, Succession};
 use crate::spool;
 
@@ -93,12 +95,23 @@ impl Agent {
             .flat_map(|series| series.queued.iter().copied())
     }
 
-    /// Queues a run in the shortest series of its lane that accepts it. False if there is none.
-    pub(super) fn queue_in_series(&mut self, lane: Option<&str>, assignment: &Assignment) -> bool {
-        let in_lane =
-            self.runs.values_mut().filter(|local| local.exit.is_none() && local.lane.as_deref() == lane);
-        let open = in_lane.filter_map(|local| local.series.as_deref_mut());
-        let fitting = open.filter_map(|series| series.accepts(assignment).then_some(series));
+    /// Queues a run in the shortest series of its lane that accepts it, and that has less than its share of the lane's
+    /// runs. `offers` counts those that are in no series yet, with this one. False if there is no such series.
+    pub(super) fn queue_in_series(
+        &mut self,
+        lane: Option<&str>,
+        assignment: &Assignment,
+        offers: usize,
+    ) -> bool {
+        let is_short = |local: &Local| local.launched.is_none_or(|at| at.elapsed() < SHORT);
+        let is_holder =
+            |local: &Local| local.exit.is_none() && local.lane.as_deref() == lane && is_short(local);
+        let holders = Vec::from_iter(self.runs.values_mut().filter(|local| is_holder(local)));
+        let places = holders.len();
+        let open = Vec::from_iter(holders.into_iter().filter_map(|local| local.series.as_deref_mut()));
+        let all = offers + open.iter().map(|series| series.queued.len()).sum::<usize>();
+        let with_room = open.into_iter().filter(|series| series.queued.len() * places < all);
+        let fitting = with_room.filter_map(|series| series.accepts(assignment).then_some(series));
         let Some(series) = fitting.min_by_key(|series| series.queued.len()) else { return false };
         series.given += 1;
         series.is_fed = true;

@@ -25,7 +25,7 @@ use crate::config::SHORT;
 const STREAK_MIN: u32 = 3;
 /// A streak ends after this time without another short run.
 const STREAK_KEPT: Duration = Duration::from_secs(2);
-/// A short run has the work of this time behind it, which outlasts the pause between two reports of its host.
+/// A short run has the work of this time behind it. Its host reports when half of that is done.
 const AHEAD_FOR: Duration = Duration::from_secs(1);
 /// The most runs behind one short run.
 const DEPTH_MAX: u32 = 128;

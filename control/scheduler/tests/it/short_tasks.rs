@@ -12,6 +12,7 @@ pub const TESTS: &[(&str, fn())] = &[
     ("short_tasks::tasks_behind_a_long_one_are_returned", tasks_behind_a_long_one_are_returned),
     ("short_tasks::new_settings_recall_the_tasks_ahead", new_settings_recall_the_tasks_ahead),
     ("short_tasks::a_task_leaves_nothing_to_the_next", a_task_leaves_nothing_to_the_next),
+    ("short_tasks::each_slot_gets_its_share_of_short_tasks", each_slot_gets_its_share_of_short_tasks),
     ("short_tasks::an_order_reaches_only_its_own_task", an_order_reaches_only_its_own_task),
     (
         "short_tasks::a_job_with_a_higher_priority_gets_the_next_slot",
@@ -104,6 +105,16 @@ fn a_task_leaves_nothing_to_the_next() {
             assert_eq!(is_high, [is_heavy; 4], "{line:?}");
         }
     }
+}
+
+/// All tasks fit into the first offers ahead. The first ones end at different times.
+fn each_slot_gets_its_share_of_short_tasks() {
+    let c = Cluster::running(4);
+    c.script("task", &[PRELUDE, "echo $PPID >>shepherds; sleep 0.0$((task % 4))\n"].concat());
+    slurm(&c, "sbatch --wait --array 1-160 -o /dev/null task");
+    let longest: u32 =
+        c.ok("sort shepherds | uniq -c | sort -n | awk 'END { print $1 }'").trim().parse().unwrap();
+    assert!((2..80).contains(&longest), "one shepherd has run {longest} tasks");
 }
 
 fn an_order_reaches_only_its_own_task() {
