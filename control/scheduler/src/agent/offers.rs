@@ -20,6 +20,16 @@ use queue::reports::{self, Batch, End};
 use super::{Agent, Local};
 use crate::spool;
 
+/// The offers ahead in one lane that are in no series.
+#[derive(Default)]
+struct Line {
+    offers: usize,
+    /// The free places whose ends are on their way to the master. It will give them the first offers.
+    vacated: usize,
+    /// An offer waits for a place, and no later one may pass it.
+    is_blocked: bool,
+}
+
 impl Agent {
     /// All that this host has reported, and that the master has not removed.
     pub(super) fn pending_reports(&self) -> Result<Batch> {
@@ -92,19 +102,11 @@ impl Agent {
         let has_series = version::allows(self.layout.root(), version::SCHEDULER_6)?;
         let wait = Duration::from_millis(self.config.ahead_wait_ms);
         let mut taken = Vec::new();
-        // The lanes in which a run waits for a place. No later one may pass it.
-        let mut blocked = BTreeSet::new();
-        let mut ahead: BTreeMap<Option<String>, usize> = BTreeMap::new();
-        // The jobs that the master takes for short.
-        let mut short_jobs = BTreeSet::from_iter(queued.iter().map(|key| key.job));
-        for (key, state) in &new {
-            if let State::Offered(offer) = state
-                && offer.turn.is_some()
-            {
-                *ahead.entry(offer.lane.clone()).or_default() += 1;
-                short_jobs.insert(key.job);
-            }
-        }
+        let mut lines = self.lines(&new);
+        // The master takes these jobs for short.
+        let ahead =
+            new.iter().filter(|(_, state)| matches!(state, State::Offered(offer) if offer.turn.is_some()));
+        let short_jobs = BTreeSet::from_iter(ahead.map(|(key, _)| key).chain(&queued).map(|key| key.job));
         for (key, state) in new {
             let Offer { assignment, lane, turn } = match state {
                 State::Offered(offer) => *offer,
@@ -119,15 +121,20 @@ impl Agent {
             };
             let mut predecessor = None;
             if turn.is_some() && !self.inbox.has_order(key, Order::Kill) {
-                let left = ahead.entry(lane.clone()).or_default();
-                let offers = std::mem::replace(left, left.saturating_sub(1));
+                let line = lines.entry(lane.clone()).or_default();
+                let offers = line.offers;
+                line.offers = offers.saturating_sub(1);
                 predecessor = self.vacancy(lane.as_deref()).filter(|_| !self.is_closing);
                 if predecessor.is_none() {
-                    let may_queue = !blocked.contains(&lane) && self.inbox.is_unchanged(key);
+                    let may_queue = !line.is_blocked && self.inbox.is_unchanged(key);
+                    if may_queue && line.vacated > 0 {
+                        line.vacated -= 1;
+                        continue;
+                    }
                     if may_queue && self.queue_in_series(lane.as_deref(), &assignment, offers) {
                         continue;
                     }
-                    blocked.insert(lane);
+                    line.is_blocked = true;
                     let since = *self.ahead_since.entry(key).or_insert_with(Instant::now);
                     if self.is_closing || since.elapsed() >= wait {
                         self.end_here(key, &Exit::returned(now_ms()))?;
@@ -145,6 +152,22 @@ impl Agent {
             }
         }
         self.feed_series().map(|()| taken)
+    }
+
+    /// The lines in which some new offers wait, by their lanes.
+    fn lines(&self, new: &[(RunKey, State<Box<Offer>>)]) -> BTreeMap<Option<String>, Line> {
+        let mut lines: BTreeMap<Option<String>, Line> = BTreeMap::new();
+        for (_, state) in new {
+            if let State::Offered(offer) = state {
+                lines.entry(offer.lane.clone()).or_default().offers += usize::from(offer.turn.is_some());
+            }
+        }
+        for (key, local) in &self.runs {
+            if local.lane.is_some() && local.end_report.is_some() && self.inbox.has(*key) {
+                lines.entry(local.lane.clone()).or_default().vacated += 1;
+            }
+        }
+        lines
     }
 
     /// Sets the lease for the runs that are taken next. False while the master has marked this host as down.

@@ -37,7 +37,7 @@ pub(super) struct Series {
     unsent: Vec<Next>,
     /// The runs that have ended since the last report.
     unreported: Vec<RunKey>,
-    /// It has got runs since the last report.
+    /// It has got runs since it was last reported as low.
     is_fed: bool,
     successions: Reader<Succession>,
     is_asked_to_close: bool,
@@ -73,8 +73,8 @@ impl Series {
     }
 
     pub fn note_report(&mut self) {
+        self.is_fed &= !self.is_low();
         self.unreported.clear();
-        self.is_fed = false;
     }
 
     fn accepts(&mut self, assignment: &Assignment) -> bool {
@@ -104,11 +104,20 @@ impl Agent {
         offers: usize,
     ) -> bool {
         let is_short = |local: &Local| local.launched.is_none_or(|at| at.elapsed() < SHORT);
-        let is_holder =
-            |local: &Local| local.exit.is_none() && local.lane.as_deref() == lane && is_short(local);
-        let holders = Vec::from_iter(self.runs.values_mut().filter(|local| is_holder(local)));
+        let in_lane = self
+            .runs
+            .iter_mut()
+            .filter(|(key, local)| local.lane.as_deref() == lane && self.inbox.has(**key));
+        let holders = Vec::from_iter(
+            in_lane.map(|(_, local)| local).filter(|local| local.exit.is_some() || is_short(local)),
+        );
         let places = holders.len();
-        let open = Vec::from_iter(holders.into_iter().filter_map(|local| local.series.as_deref_mut()));
+        let open = Vec::from_iter(
+            holders
+                .into_iter()
+                .filter(|local| local.exit.is_none())
+                .filter_map(|local| local.series.as_deref_mut()),
+        );
         let all = offers + open.iter().map(|series| series.queued.len()).sum::<usize>();
         let with_room = open.into_iter().filter(|series| series.queued.len() * places < all);
         let fitting = with_room.filter_map(|series| series.accepts(assignment).then_some(series));

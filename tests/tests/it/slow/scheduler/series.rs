@@ -30,6 +30,9 @@ fn a_thousand_tasks_take_few_log_entries() -> Result<()> {
         let value = page.lines().find_map(|line| line.strip_prefix("brickyard_namespace_commands_total "));
         Ok(value.context("no counter of commands")?.parse()?)
     };
+    // A new cluster creates the files of its metrics.
+    fleet.nodes[0]
+        .until(&format!("cd {ROOT}/metrics; [ -s hosts/node1 -a -s queues/all.q ] && echo made"), "made")?;
     let before = count()?;
     // A task is the child of its shepherd, so these are all processes that the host starts.
     let pids = fleet.local("pids");
