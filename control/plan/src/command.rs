@@ -30,6 +30,13 @@ pub enum Command {
         /// Drops running tasks without waiting for their hosts. It has an effect only for an operator.
         force: bool,
     },
+    /// `scancel --state=PENDING`, from cluster version 6. It spares the tasks that have started meanwhile.
+    DeleteWaiting {
+        /// The job.
+        job: JobId,
+        /// Its task numbers.
+        tasks: Ranges,
+    },
     /// `qhold` or `qrls`.
     Hold {
         /// The job.
@@ -167,6 +174,18 @@ impl Queue {
                     uid: found.new.slurm.as_ref().map(|_| actor.uid),
                     ledger: None,
                 })
+            }
+            Command::DeleteWaiting { job, tasks } => {
+                let mut tasks = tasks.clone();
+                tasks.subtract(
+                    &self.job_of(actor, *job)?.runs_among(None).map(|(key, _)| key.task.0).collect(),
+                );
+                self.decide(
+                    &Command::Delete { job: *job, tasks: Some(tasks), force: false },
+                    actor,
+                    settings,
+                    now_ms,
+                )
             }
             Command::Hold { job, hold, system: false, tasks } => {
                 let old = self.job_of(actor, *job)?;

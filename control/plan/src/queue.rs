@@ -218,7 +218,8 @@ impl Job {
             .collect()
     }
 
-    pub(crate) fn all_runs_among<'a>(
+    /// The runs of some tasks, with those that are offered ahead.
+    pub fn all_runs_among<'a>(
         &'a self,
         tasks: Option<&'a Ranges>,
     ) -> impl Iterator<Item = (RunKey, &'a Run)> {

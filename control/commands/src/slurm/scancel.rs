@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use files::{host_list, names, users};
+use files::{host_list, names, users, version};
 use nix::sys::signal::Signal::SIGKILL;
 use plan::config::queues::signal_number;
 use plan::slurm::{Reach, Signal};
@@ -272,6 +272,8 @@ fn scancel(args: Vec<String>, _out: &mut Output) -> Result<(), Failure> {
         let whole = |job: JobId| (JobRef { job, tasks: None, step: None }, None);
         meant.extend(changes.view.queue.jobs.values().filter(is_meant).map(|job| whole(job.new.id)));
     }
+    let spares_running = args.filter.phase == Some(Phase::Pending)
+        && version::allows(changes.view.layout.root(), version::SCHEDULER_6)?;
     let mut has_failed = false;
     for (named, word) in meant {
         let JobRef { job: id, tasks, step } = named.resolve_live(&changes.view.queue);
@@ -280,6 +282,12 @@ fn scancel(args: Vec<String>, _out: &mut Output) -> Result<(), Failure> {
         let Some(tasks) = selected else { continue };
         let command =
             args.command(JobRef { job: id, tasks, step }, job.is_some_and(|job| job.new.slurm.is_some()));
+        let command = match command {
+            Command::Delete { job, tasks: Some(tasks), .. } if spares_running => {
+                Command::DeleteWaiting { job, tasks }
+            }
+            other => other,
+        };
         let is_signal = matches!(command, Command::Signal { .. });
         let Err(refusal) = changes.attempt(command) else { continue };
         let is_denied = refusal == Refusal::NotPermitted;

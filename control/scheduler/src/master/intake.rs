@@ -30,9 +30,10 @@ pub(super) fn verdict<T>(result: Result<T>) -> Result<Result<T, String>> {
     }
 }
 
-fn job_named_by(command: &Command) -> Option<JobId> {
+pub(super) fn job_named_by(command: &Command) -> Option<JobId> {
     match command {
         Command::Delete { job, .. }
+        | Command::DeleteWaiting { job, .. }
         | Command::Hold { job, .. }
         | Command::Clear { job, .. }
         | Command::Suspend { job, .. }
@@ -138,25 +139,27 @@ impl Master {
         Ok(new)
     }
 
-    fn actor(&mut self, uid: u32) -> Actor {
+    pub(super) fn actor(&mut self, uid: u32) -> Actor {
         Actor::new(uid, self.owners.names(uid).0, &self.settings, self.administrator)
     }
 
     fn take_command(&mut self, path: &Path) -> Result<()> {
+        if self.is_deferred(path) {
+            return Ok(());
+        }
         let request = match disk::optional(verdict(Request::read(path, MESSAGE_MAX)))? {
             Some(Ok(request)) => request,
             Some(Err(reason)) => return self.reject(path, &reason),
             None => return Ok(()),
         };
+        let paths = [request.proof, path.to_owned()];
         match verdict(inbox::decode(&request.file, path))? {
-            Ok(commands) => self.obey(request.file.uid, &commands)?,
-            Err(reason) => self.reject(path, &reason)?,
+            Ok(commands) => self.obey_in_turn(request.file.uid, commands, paths),
+            Err(reason) => self.reject(path, &reason).map(|()| self.handled.extend(paths)),
         }
-        self.handled.extend([request.proof, path.to_owned()]);
-        Ok(())
     }
 
-    fn obey(&mut self, uid: u32, commands: &[Command]) -> Result<()> {
+    pub(super) fn obey(&mut self, uid: u32, commands: &[Command]) -> Result<()> {
         let actor = self.actor(uid);
         self.take_submissions_named_by(commands, &actor)?;
         for command in commands {

@@ -13,6 +13,7 @@
 
 mod backlog;
 mod cleanup;
+mod deferred;
 mod effects;
 mod elastic;
 mod hosts;
@@ -130,6 +131,8 @@ pub(crate) struct Master {
     claims: backlog::Backlog,
     closed: queue::claims::Closed,
     incoming: backlog::Backlog,
+    /// In the order of their arrival.
+    deferred: Vec<deferred::Deferred>,
     /// About a user's entry that cannot be read, moved or removed.
     stuck_entry: WarnOnce,
     /// The last round has left reports.
@@ -170,6 +173,7 @@ impl Master {
             claims: backlog::Backlog::of_claims(layout.ids()),
             closed: Default::default(),
             incoming: backlog::Backlog::new(layout.incoming()),
+            deferred: Vec::new(),
             cluster_version,
             layout,
             disk,
@@ -227,6 +231,7 @@ impl Master {
         let everything = Changes::everything();
         self.has_more_reports =
             self.take_reports(if self.has_more_reports { &everything } else { changes })?;
+        self.obey_deferred()?;
         self.step_vms(changes)?;
         let mut more = self.has_more_reports || self.incoming.has_more() || self.vms.requests.has_more();
         more |= self.claims.has_more();

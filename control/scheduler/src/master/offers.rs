@@ -89,7 +89,9 @@ impl Master {
             return Ok(());
         }
         let now_ms = now_ms();
-        let offers = planner::ahead(self.world(), |job, run| self.streaks.depth(job, run, now_ms));
+        let mut offers = planner::ahead(self.world(), |job, run| self.streaks.depth(job, run, now_ms));
+        let has_to_wait = |offer: &Record| matches!(offer, Record::Dispatched { key, .. } if self.has_deferred_command(key.job));
+        offers.truncate(offers.iter().position(has_to_wait).unwrap_or(offers.len()));
         offers.into_iter().try_for_each(|record| self.decide(record))
     }
 

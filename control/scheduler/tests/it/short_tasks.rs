@@ -13,6 +13,7 @@ pub const TESTS: &[(&str, fn())] = &[
     ("short_tasks::new_settings_recall_the_tasks_ahead", new_settings_recall_the_tasks_ahead),
     ("short_tasks::a_task_leaves_nothing_to_the_next", a_task_leaves_nothing_to_the_next),
     ("short_tasks::each_slot_gets_its_share_of_short_tasks", each_slot_gets_its_share_of_short_tasks),
+    ("short_tasks::a_command_finds_the_tasks_as_they_are", a_command_finds_the_tasks_as_they_are),
     ("short_tasks::an_order_reaches_only_its_own_task", an_order_reaches_only_its_own_task),
     (
         "short_tasks::a_job_with_a_higher_priority_gets_the_next_slot",
@@ -115,6 +116,41 @@ fn each_slot_gets_its_share_of_short_tasks() {
     let longest: u32 =
         c.ok("sort shepherds | uniq -c | sort -n | awk 'END { print $1 }'").trim().parse().unwrap();
     assert!((2..80).contains(&longest), "one shepherd has run {longest} tasks");
+}
+
+/// The tenth task of a series gives the command, so the master has heard neither of it nor of the one before.
+fn a_command_finds_the_tasks_as_they_are() {
+    const TASK: &str = r#"
+        if [ $(grep -cx $PPID shepherds) = 10 ] && mkdir once; then
+            echo $task >giver
+            trap 'exit 7' USR1
+            eval "$1"
+            until [ -z "$(ls $BRICKYARD_ROOT/jobs/incoming)" ] && [ $2 = goes-on ]; do sleep 0.05; done
+        fi
+        echo $PPID >>shepherds
+    "#;
+    // The command, whether its giver waits for an order, and the ends other than COMPLETED of the tasks up to the giver.
+    for (command, then, expected) in [
+        ("scancel -t PENDING 1", "goes-on", ""),
+        ("scancel 1_$((task - 1))", "goes-on", ""),
+        ("scancel 1", "waits", "giver CANCELLED"),
+        ("scancel -b -s USR1 1", "waits", "giver FAILED"),
+        ("scontrol requeue 1", "waits", "giver REQUEUED"),
+    ] {
+        let c = Cluster::running(1);
+        c.script("task", &[PRELUDE, TASK].concat());
+        slurm(&c, &format!("touch shepherds; sbatch --array 1-100 -o /dev/null task '{command}' {then}"));
+        c.wait_gone(1);
+        let others = r#"$2 <= giver && $3 != "COMPLETED" { print ($2 == giver ? "giver" : $2), $3 }"#;
+        let ends = slurm(
+            &c,
+            &format!(
+                "sacct -nXPD -o jobid,state | tr -d [ | awk -F'[_| ]' -v giver=$(cat giver) '{{ $2 += 0 }} {others}'"
+            ),
+        );
+        assert!(c.text("giver").is_some(), "no series");
+        assert_eq!(ends.trim(), expected, "{command}");
+    }
 }
 
 fn an_order_reaches_only_its_own_task() {
