@@ -1,4 +1,4 @@
-//! The agent's side of a [series](crate::series): it queues runs behind a short one, and follows their ends.
+//! The agent's side of a [series]: it queues runs behind a short one, and follows their ends.
 //!
 //! A queued run begins before the master hears of it, so only rerunnable runs form a series. The master fences the series
 //! when it takes such runs back from a host that is down.

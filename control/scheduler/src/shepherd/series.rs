@@ -1,4 +1,4 @@
-//! What a shepherd keeps from one run of its [series](crate::series) to the next.
+//! What a shepherd keeps from one run of its [series] to the next.
 //!
 //! 1. Each run has its own label, `TMPDIR`, limits and usage, and begins when all processes of the one before have ended
 //!    (`a_task_leaves_nothing_to_the_next`).
