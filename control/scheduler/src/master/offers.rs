@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use files::clock::now_ms;
 use files::{Error, Result, disk};
+use plan::record::failed;
 use plan::{Effect, Exit, Job, Lane, NewJob, Order, Phase, Record, Run, RunKey, planner};
 use queue::mailbox::{Entry, Mailbox, Offer, Stamp, State, lane_name};
 use queue::paths::QueuePaths;
@@ -179,11 +180,18 @@ impl Master {
         }
         self.commit()?;
         self.take_all_reports_of(&offers.into_iter().map(|(_, host, _)| host).collect())?;
+        let ahead = self.queue.all_runs().filter(|(_, _, run)| run.is_ahead());
+        let short_jobs = BTreeSet::from_iter(ahead.map(|(key, ..)| key.job));
         for (key, host, _) in untaken(self) {
-            // A series begins its runs before its host reports them.
-            let may_have_begun = self.queue.live(key).is_some_and(|(_, run)| run.allocation.rerun);
-            self.effects.extend(may_have_begun.then(|| Effect::Fence(key, host.clone())));
-            self.end_run(key, &host, Exit::returned(now_ms()))?;
+            let Some((job, run)) = self.queue.live(key) else { continue };
+            let mut exit = Exit::returned(now_ms());
+            // A series begins its runs before its host reports them, so the next run has to count as a restart.
+            if run.allocation.rerun && job.new.array.is_some() && short_jobs.contains(&key.job) {
+                exit.failed = failed::RESCHEDULE;
+                exit.reason = "its host is down, and may have begun it".into();
+            }
+            self.effects.extend(run.allocation.rerun.then(|| Effect::Fence(key, host.clone())));
+            self.end_run(key, &host, exit)?;
         }
         Ok(())
     }

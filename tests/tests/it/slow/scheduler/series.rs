@@ -53,6 +53,7 @@ const TASKS: u64 = 400;
 ///
 /// One run in the middle of a series stops its shepherd, which keeps the series open. When `$1/go` appears, it tries to write.
 const SCRIPT: &str = r#"#!/bin/sh
+grep -qs "^1\.$SLURM_ARRAY_TASK_ID\." $1/runs && [ ${SLURM_RESTART_COUNT:-0} = 0 ] && echo $BRICKYARD_RUN >>$1/uncounted
 echo $BRICKYARD_RUN >>$1/runs
 if [ $SLURM_ARRAY_TASK_ID -ge 100 -a ${BRICKYARD_SPOOL_DIR##*/} != $BRICKYARD_RUN ] && mkdir $1/once 2>/dev/null; then
     kill -STOP $PPID
@@ -77,6 +78,10 @@ fn begin_array(fleet: &Fleet) -> Result<(String, String)> {
 /// Checks that each task has one end, which is that of its last run. Returns how many tasks have run more than once.
 fn judge(fleet: &Fleet, dir: &str) -> Result<usize> {
     fleet.drain(0)?;
+    ensure!(
+        !std::fs::exists(format!("{dir}/uncounted"))?,
+        "a task has run again without a count of restarts"
+    );
     let mut runs: BTreeMap<u64, BTreeSet<u64>> = BTreeMap::new();
     for name in std::fs::read_to_string(format!("{dir}/runs"))?.lines() {
         let (task, run) = name.strip_prefix("1.").and_then(|rest| rest.split_once('.')).context("no run")?;
