@@ -1,4 +1,4 @@
-//! Virtual machines, their images and their networks (`docs/internals/machines.md`).
+//! Virtual machines, their images and their networks (`docs/internals/vms.md`).
 //!
 //! | module | runs as | job |
 //! |---|---|---|

@@ -105,7 +105,7 @@ impl Hypervisor {
     }
 }
 
-/// The file. `docs/admin/machines.md` describes each key.
+/// The file. `docs/admin/vms.md` describes each key.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct MachinesConfig {

@@ -18,7 +18,7 @@ pub const DEVICE_PREFIX: &str = "by-";
 /// The bytes that VXLAN adds to a packet.
 const VXLAN_OVERHEAD: u16 = 50;
 
-/// A network. `docs/admin/machines.md` describes each key.
+/// A network. `docs/admin/vms.md` describes each key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Network {

@@ -114,7 +114,7 @@ fn the_backup_page_is_true() -> Result<()> {
     follow(&mut machines, systemctl("start"))?;
     Workload(&machines["node1"]).before_backup()?;
 
-    let mut backup = steps("admin/backup-restore.md")?;
+    let mut backup = steps("admin/namespace-backup.md")?;
     let mut from = |command: &str| {
         let at = backup.iter().position(|step| matches!(step, Step::Run(_, line) if line.contains(command)));
         at.map(|at| backup.split_off(at)).with_context(|| format!("the page has no {command:?}"))

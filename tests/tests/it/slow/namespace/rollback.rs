@@ -45,7 +45,7 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// As docs/admin/backup-restore.md says: while it is stopped.
+/// As docs/admin/namespace-backup.md says: while it is stopped.
 fn back_up(cluster: &mut HostCluster) -> Result<()> {
     let place = cluster.workshop().path().join("namespace");
     cluster.namespace.stop()?;

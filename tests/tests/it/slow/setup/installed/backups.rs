@@ -7,7 +7,7 @@ use super::same;
 
 const STAMP: &str = "/srv/brickyard/namespace/last-backup";
 const BACKUPS: &str = "/srv/brickyard/disk1/namespace-backups";
-const PAGE: &str = include_str!("../../../../../../docs/admin/backup-restore.md");
+const PAGE: &str = include_str!("../../../../../../docs/admin/namespace-backup.md");
 
 /// Makes the last backup an hour old, and waits for the next one.
 fn let_an_hour_pass(hosts: &mut Fresh) -> Result<()> {
