@@ -7,7 +7,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use store::state::conversion_log;
 use tokio::sync::watch;
-use wire::brick::{BrickCall, BrickReply, BrickRequest, Extent};
+use wire::brick::{BrickCall, BrickReply, BrickRequest, Extent, Need};
 use wire::id::{BootId, MapEpoch, StoreId};
 use wire::map::ClusterMap;
 use wire::meta::{BrickRegistration, BrickReport, DiskShare};
@@ -119,6 +119,22 @@ impl Brick {
 
     /// Executes a request that `role` may send. `fed` names the replicas that already have its payload.
     pub async fn dispatch(
+        &self,
+        (role, admission): (Role, &Admission),
+        call: BrickCall,
+        payload: Bytes,
+        fed: Option<&Pipelined>,
+    ) -> Result<(BrickReply, Bytes), Status> {
+        let warms = *call.warms;
+        if warms {
+            let needs = Need::of(&call.request).unwrap_or_default();
+            needs.iter().flat_map(Need::read_layers).for_each(|data| self.disk.store.cache_next_read(data));
+        }
+        let (reply, data) = self.execute((role, admission), call, payload, fed).await?;
+        Ok((reply, if warms { Bytes::new() } else { data }))
+    }
+
+    async fn execute(
         &self,
         (role, admission): (Role, &Admission),
         call: BrickCall,

@@ -18,7 +18,7 @@ use crate::launch::{Launch, brick, namespace, scheduler, up};
 use crate::term::errors;
 use crate::term::help::{self, Group};
 use crate::term::logging::{self, LogOptions};
-use crate::user::{clone, ha, quota, snapshot, top, trash, volume, warm, watch};
+use crate::user::{clone, ha, job, quota, snapshot, top, trash, volume, warm, watch};
 use crate::{install, monitor, node_admin, setup, upgrade, vms};
 
 /// The text of `--version`. The number is the newest protocol version that the program speaks.
@@ -32,7 +32,7 @@ const GROUPS: &[Group] = &[
         heading: "Watch the cluster",
         commands: "status top health accept dashboard alert metric stuck session",
     },
-    Group { heading: "Work with files", commands: "quota trash clone warm volume snapshot watch ha" },
+    Group { heading: "Work with files", commands: "quota trash clone warm volume snapshot job watch ha" },
     Group { heading: "Administer storage", commands: "pool class check backup restore mirror salvage" },
     Group {
         heading: "Administer hosts and users",
@@ -188,6 +188,11 @@ enum Command {
     /// A snapshot shows its volume at one moment, read-only at DIR/.snapshots/NAME. It takes no space until files change.
     #[command(subcommand)]
     Snapshot(snapshot::Command),
+    /// Rerun and compare jobs that have frozen directories, and find the files that a job has created
+    ///
+    /// Submit such a job with `sbatch --freeze DIR --retain 14d`, or with `qsub -freeze DIR -retain 14d`.
+    #[command(subcommand)]
+    Job(job::Command),
     /// Keep a copy of a volume on a second cluster (root only)
     ///
     /// Both clusters must be mounted on this host. A run takes a snapshot of SOURCE, copies what has changed since the
@@ -322,6 +327,7 @@ pub fn run(args: Vec<OsString>, launch: fn(Launch, &LogOptions) -> Result<ExitCo
             let log = if options.prepare { quieter(cli.log) } else { cli.log };
             start(Launch::Brick(options), &log)
         }
+        Command::Job(command) => job::run(&command),
         Command::Pool(command) => pools::run(command),
         Command::Class(command) => classes::run(command),
         Command::Status(options) => status::run(&options),

@@ -101,6 +101,9 @@ pub const SNAPSHOTS_PER_GUEST: usize = 32;
 pub const RESERVED_SNAPSHOTS: usize = 16;
 /// The age in seconds at which the leader deletes a snapshot named `job-*`.
 pub const JOB_SNAPSHOT_AGE_S: i64 = 30 * 86_400;
+/// The directory in the root through which the cluster's daemons coordinate. It is no volume, because a snapshot's pause
+/// would stall them.
+pub const CLUSTER_DIR: &[u8] = b".cluster";
 /// The most history records that one page of a diff examines.
 pub const DIFF_RECORDS: usize = 512;
 /// A file with this many layers is not cloned, because each layer slows its reads.

@@ -58,12 +58,15 @@ pub struct BrickCall {
     pub grants: Since<4, Vec<AccessGrant>>,
     /// For a [`BrickRequest::Commit`]: a program waits for it, and has written little. A slow disk holds its streams back.
     pub goes_first: Since<6, bool>,
+    /// For a read: all its blocks enter the read cache, and the reply has no data.
+    pub warms: Since<6, bool>,
 }
 
 impl BrickCall {
     /// A call without grants.
     pub fn new(brick: BrickId, map: MapEpoch, request: BrickRequest) -> BrickCall {
-        BrickCall { brick, map, request, grants: Since::default(), goes_first: Since::default() }
+        let (grants, goes_first, warms) = Default::default();
+        BrickCall { brick, map, request, grants, goes_first, warms }
     }
 }
 

@@ -59,6 +59,8 @@ pub const VERDICT: u16 = 6;
 pub const COMMITS_FIRST: u16 = 6;
 /// From this cluster version on, one request can write [separate blocks](crate::brick::Scatter).
 pub const SCATTERED_WRITES: u16 = 6;
+/// From this cluster version on, a file records the [job that has created it](crate::meta::Creator).
+pub const JOB_FILES: u16 = 6;
 
 /// A cluster version below [`OLDEST_VERSION`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

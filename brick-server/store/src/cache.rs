@@ -131,6 +131,11 @@ impl ReadCache {
         if is_stream { Admission::Samples } else { Admission::All }
     }
 
+    /// Makes a file count as no stream, until it has missed as many blocks again.
+    pub fn forget_misses(&self, file: Ino) {
+        self.0.iter().for_each(|frames| _ = frames.lock().misses.remove(&file));
+    }
+
     /// Keeps a copy of a verified block. The caller must keep the block from being freed meanwhile.
     pub fn insert(&self, position: u64, block: &[u8]) {
         let Some(mut frames) = self.0.as_ref().map(Mutex::lock) else { return };

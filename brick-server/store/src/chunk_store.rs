@@ -206,6 +206,9 @@ pub trait ChunkStore: Send + Sync + 'static {
         self.read(key, offset, len)
     }
 
+    /// Lets all blocks of the next read of a file enter the read cache, even if the file counts as a stream.
+    fn cache_next_read(&self, _file: wire::id::Ino) {}
+
     /// Starts a ring for [`PlannedRead::transfer`] on the current runtime, if the store can use io_uring.
     fn start_ring(&self) -> Option<ReadRing> {
         None

@@ -94,6 +94,11 @@ fn add(
             account.name
         );
     }
+    if let Err(error) = crate::user::volume::cover(&account.home(site)) {
+        eprintln!(
+            "brickyard: warning: the home is no volume, so jobs cannot freeze its directories: {error}"
+        );
+    }
     if !account.external {
         await_daemon(site, &account)?;
     }

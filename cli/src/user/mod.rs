@@ -2,6 +2,7 @@
 
 pub mod clone;
 pub mod ha;
+pub mod job;
 pub mod quota;
 pub mod snapshot;
 pub mod top;

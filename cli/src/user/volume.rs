@@ -21,7 +21,8 @@ pub enum Command {
     /// Make an existing directory a volume (root only)
     ///
     /// Its files stay where they are, and stay in use. From then on, `mv` copies files into and out of it, and no hard link
-    /// crosses its edge. Volumes do not nest.
+    /// crosses its edge. Volumes do not nest, so subdirectories that are volumes without snapshots or a schedule, as new homes
+    /// are, become part of it.
     Create {
         /// A directory on a mount
         #[arg(value_name = "DIR")]
@@ -75,12 +76,7 @@ fn place_of(volume: &VolumeInfo) -> &'static str {
 pub fn run(command: &Command) -> Result<ExitCode> {
     match command {
         Command::Create { dir } => {
-            let (line, mut steps) = (ProgressLine::new("searching for hard links"), 0_u64);
-            let progress = || {
-                steps += 1;
-                line.show_text(|| format!("step {steps}"));
-            };
-            Volume::create(dir, progress).with_context(|| format!("cannot make {} a volume", shown(dir)))?;
+            create(dir).with_context(|| format!("cannot make {} a volume", shown(dir)))?;
         }
         Command::Remove { dir } => {
             open(dir)?.remove().with_context(|| format!("cannot remove the volume {}", shown(dir)))?;
@@ -96,6 +92,53 @@ pub fn run(command: &Command) -> Result<ExitCode> {
         Command::List { dir, json } => list(dir, *json)?,
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Makes a directory a volume, unless it is one.
+fn make(dir: &Path) -> Result<(), VolumeError> {
+    let (line, mut steps) = (ProgressLine::new("searching for hard links"), 0_u64);
+    let progress = || {
+        steps += 1;
+        line.show_text(|| format!("step {steps}"));
+    };
+    match Volume::create(dir, progress) {
+        Err(VolumeError::Rejected(VolumeRejection::AlreadyVolume)) => Ok(()),
+        made => made.map(drop),
+    }
+}
+
+/// The same, and it takes in the subdirectories that are unused volumes. After a failure they are volumes again.
+fn create(dir: &Path) -> Result<()> {
+    let nested = match make(dir) {
+        Err(nested @ VolumeError::Rejected(VolumeRejection::Nested(_))) => nested,
+        made => return Ok(made?),
+    };
+    let is_unused = |volume: &Volume| volume.info().snapshots == 0 && volume.info().schedule.total() == 0;
+    let below = files::disk::paths(dir)?.into_iter().filter(|path| !path.is_symlink());
+    let below = Vec::from_iter(below.filter_map(|path| Volume::open(&path).ok()));
+    if below.is_empty() || !below.iter().all(is_unused) {
+        return Err(nested.into());
+    }
+    let paths = Vec::from_iter(below.iter().map(|volume| volume.path().to_owned()));
+    let made = below.into_iter().try_for_each(Volume::remove).and_then(|()| make(dir));
+    if made.is_err() {
+        paths.iter().try_for_each(|path| make(path))?;
+    }
+    Ok(made?)
+}
+
+/// Makes a directory of a mount a volume, unless it is in one.
+///
+/// # Errors
+/// The namespace rejects it.
+pub fn cover(dir: &Path) -> Result<(), VolumeError> {
+    match make(dir) {
+        Err(VolumeError::Unsupported) => Ok(()),
+        Err(VolumeError::Rejected(VolumeRejection::Nested(_))) if Volume::containing(dir)?.is_some() => {
+            Ok(())
+        }
+        made => made,
+    }
 }
 
 fn list(dir: &Path, json: bool) -> Result<()> {

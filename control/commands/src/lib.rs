@@ -34,7 +34,7 @@ pub use find::mount_of_other_cluster;
 pub use grid_engine::COMMANDS;
 pub use invocation::Main;
 use invocation::{Output, run, text_args, unknown_option, value_of};
-pub use job::public;
+pub use job::{kept, public};
 pub use slurm::COMMANDS as SLURM_COMMANDS;
 pub use slurm::import::{ImportReport, SlurmFiles, import_slurm};
 pub use slurm::report;

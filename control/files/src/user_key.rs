@@ -40,6 +40,11 @@ fn is_name_of(name: &str, uid: u32) -> bool {
 }
 
 impl UserKey {
+    /// The user whose key a directory of this name would have.
+    pub fn uid_in(name: &str) -> Option<u32> {
+        name.split('.').next()?.parse().ok().filter(|uid| is_name_of(name, *uid))
+    }
+
     /// The caller's key in the drop box `dir`. It is made if there is none.
     pub fn own(dir: &Path) -> Result<UserKey> {
         let uid = rustix::process::geteuid().as_raw();

@@ -27,6 +27,8 @@ pub const SEPARATE_QUOTAS: u16 = 6;
 pub const SCHEDULER_6: u16 = 6;
 /// IPv6 addresses of hosts and nodes, `autostart` of VMs, and the further groups and the lock of an account.
 pub const HOSTS_6: u16 = 6;
+/// Jobs with frozen directories or a data set to warm.
+pub const JOB_DATA: u16 = 6;
 
 /// The virtual extended attribute in which a mount shows the cluster version.
 pub const ATTRIBUTE: &str = "user.brickyard.cluster_version";

@@ -12,6 +12,11 @@ pub fn set_job(number: u64, task: u64) {
     set(&format!("brickyard job {number} {task}"));
 }
 
+/// Labels this process as one whose descendants read ahead for the job with this number.
+pub fn set_warming(job: &str) {
+    set(&format!("brickyard warm {job}"));
+}
+
 /// Labels this process as the supervisor of a VM.
 pub fn set_vm(name: &str) {
     set(&format!("brickyard vm {name}"));

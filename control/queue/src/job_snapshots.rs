@@ -6,7 +6,8 @@
 //!
 //! 1. A snapshot named `job-*` is deleted only if its job is over, or if its name can be that of no job
 //!    (`only_snapshots_without_a_job_are_deleted`). One with a number that nobody has claimed is left to the namespace,
-//!    which limits the age of all these snapshots.
+//!    which limits the age of all these snapshots. The [kept submissions](crate::kept) decide about those of frozen
+//!    directories.
 
 use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
@@ -18,8 +19,10 @@ use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
+use crate::frozen;
+
 /// The directory that shows the snapshots, in every directory of a volume.
-const SNAPSHOTS: &str = ".snapshots";
+pub const SNAPSHOTS: &str = ".snapshots";
 /// Only that directory has this extended attribute, and not one that a user has named so.
 const MARKER: &str = "user.brickyard.snapshots";
 /// A mount lets every user take snapshots whose names begin with this.
@@ -42,7 +45,7 @@ impl JobSnapshot {
     /// # Errors
     /// The directory is in no volume.
     pub fn of(directory: &str) -> Result<JobSnapshot> {
-        locate(Path::new(directory))?;
+        locate(Path::new(directory), "-snapshot")?;
         Ok(JobSnapshot { directory: directory.to_owned(), path: String::new() })
     }
 
@@ -51,34 +54,37 @@ impl JobSnapshot {
     /// # Errors
     /// The mount refuses it.
     pub fn take(&mut self, job: JobId) -> Result<()> {
-        let (snapshots, below) = locate(Path::new(&self.directory))?;
-        let random = RandomState::new().hash_one(job.0) as u32;
-        let snapshot = snapshots.join(format!("{PREFIX}{job}-{random:0RANDOM_DIGITS$x}"));
+        let (top, below) = locate(Path::new(&self.directory), "-snapshot")?;
+        let snapshot = top.join(SNAPSHOTS).join(format!("{PREFIX}{job}-{}", random_digits()));
         let Ok(path) = snapshot.iter().chain(&below).collect::<PathBuf>().into_os_string().into_string()
         else {
             return refuse(format!("the real path of {} isn't UTF-8 text", self.directory));
         };
-        match rustix::fs::mkdir(&snapshot, rustix::fs::Mode::RWXU) {
-            Err(Errno::DQUOT) => {
-                return refuse(
-                    "you or the volume have too many snapshots; wait until jobs with -snapshot have ended"
-                        .into(),
-                );
-            }
-            Err(Errno::AGAIN) => {
-                return refuse(
-                    "the volume cannot take a snapshot now, because a mount is slow or down; try again"
-                        .into(),
-                );
-            }
-            taken => taken.at("take the snapshot", &snapshot)?,
-        }
+        take(&snapshot)?;
         self.path = path;
         Ok(())
     }
 }
 
-fn is_snapshot_dir(path: &Path) -> bool {
+pub(crate) fn random_digits() -> String {
+    format!("{:0RANDOM_DIGITS$x}", RandomState::new().hash_one(()) as u32)
+}
+
+/// Takes the snapshot that is to have this path.
+pub(crate) fn take(snapshot: &Path) -> Result<()> {
+    match rustix::fs::mkdir(snapshot, rustix::fs::Mode::RWXU) {
+        Err(Errno::DQUOT) => refuse(
+            "you or the volume have too many snapshots; wait until jobs have ended, or see `brickyard job forget`".into(),
+        ),
+        Err(Errno::AGAIN) => {
+            refuse("the volume cannot take a snapshot now, because a mount is slow or down; try again".into())
+        }
+        taken => taken.at("take the snapshot", snapshot),
+    }
+}
+
+/// Whether a path is that of a mount's [`SNAPSHOTS`], and of no stored directory.
+pub fn is_snapshot_dir(path: &Path) -> bool {
     rustix::fs::lgetxattr(path, MARKER, &mut [0_u8; 32][..]).is_ok()
 }
 
@@ -90,8 +96,9 @@ fn is_mount_root(dir: &Path) -> bool {
         || (own.stx_dev_major, own.stx_dev_minor) != (parent.stx_dev_major, parent.stx_dev_minor)
 }
 
-/// The highest [`SNAPSHOTS`] at or above a directory on its mount, and the directory's path in each snapshot there.
-fn locate(directory: &Path) -> Result<(PathBuf, PathBuf)> {
+/// The highest directory with [`SNAPSHOTS`] at or above a directory on its mount, and the directory's path below it. `option`
+/// is the subject of the refusal.
+pub(crate) fn locate(directory: &Path, option: &str) -> Result<(PathBuf, PathBuf)> {
     let real = directory.canonicalize().at("find", directory)?;
     let mut top = None;
     for dir in real.ancestors() {
@@ -104,10 +111,10 @@ fn locate(directory: &Path) -> Result<(PathBuf, PathBuf)> {
     }
     match top.and_then(|top| Some((top, real.strip_prefix(top).ok()?))) {
         Some((top, below)) if !real.ancestors().any(is_snapshot_dir) => {
-            Ok((top.join(SNAPSHOTS), below.to_owned()))
+            Ok((top.to_owned(), below.to_owned()))
         }
         _ => refuse(format!(
-            "-snapshot needs a working directory in a volume, and {} is in none, or this mount does not show the \
+            "{option} needs a directory in a volume, and {} is in none, or this mount does not show the \
              volume's snapshots; root makes a volume with `brickyard volume create`",
             directory.display()
         )),
@@ -121,15 +128,24 @@ fn job_of(name: &str) -> Option<JobId> {
     plain_number(number).filter(|_| is_random).map(JobId)
 }
 
-/// Deletes the snapshots named `job-*` of a volume that no job needs. One with a hold stays.
+/// Deletes the snapshots named `job-*` of a volume that no job needs. One with a hold stays. `is_unused` gets the path of
+/// each that has frozen directories, and says whether to delete it.
 ///
 /// # Errors
 /// The snapshots cannot be listed, or one cannot be deleted.
-pub fn delete_ended(volume: &Path, is_over: impl Fn(JobId) -> bool) -> Result<()> {
+pub fn delete_ended(
+    volume: &Path,
+    is_over: impl Fn(JobId) -> bool,
+    mut is_unused: impl FnMut(&Path) -> bool,
+) -> Result<()> {
     let snapshots = volume.join(SNAPSHOTS);
     for snapshot in disk::paths(&snapshots)? {
         let name = snapshot.file_name().unwrap_or_default().to_string_lossy();
-        if !name.starts_with(PREFIX) || job_of(&name).is_some_and(|job| !is_over(job)) {
+        let has_ended = match name.starts_with(frozen::PREFIX) {
+            true => is_unused(&snapshot),
+            false => name.starts_with(PREFIX) && job_of(&name).is_none_or(&is_over),
+        };
+        if !has_ended {
             continue;
         }
         match rustix::fs::rmdir(&snapshot) {
@@ -162,7 +178,7 @@ mod tests {
         });
         let (stray, manual) = (snapshots.join("job-8"), snapshots.join("before-job-7"));
         [&stray, &manual].into_iter().try_for_each(std::fs::create_dir).unwrap();
-        delete_ended(volume.path(), |job| job == JobId(7)).unwrap();
+        delete_ended(volume.path(), |job| job == JobId(7), |_| true).unwrap();
         assert_eq!([ended, running, stray, manual].map(|path| path.exists()), [false, true, false, true]);
     }
 }

@@ -6,6 +6,7 @@
 //! | `jobs/ids/N`, `jobs/spool/N` | [`submission`] | `qsub` |
 //! | `jobs/incoming/cmd.UNIQUE` | [`inbox`] | `q` commands |
 //! | `jobs/ids/N`; `jobs/closed/`, `jobs/first-id` | [`claims`] | `qsub`; master |
+//! | `jobs/keys/UID/kept.*` | [`kept`] | `qsub` |
 //! | `jobs/variables/N` | [`altered`] | master |
 //! | `jobs/journal/TERM.PART` | [`journal`] | master |
 //! | `hosts/HOST/assign/runs` | [`mailbox`] | master |
@@ -32,11 +33,13 @@ pub mod altered;
 pub mod claims;
 pub mod editor;
 mod formats;
+pub mod frozen;
 pub mod grant;
 pub mod heartbeat;
 pub mod inbox;
 pub mod job_snapshots;
 pub mod journal;
+pub mod kept;
 pub mod ledger;
 pub mod limits;
 pub mod listing;

@@ -34,7 +34,7 @@
 //! steps/                   1777: see `queue::steps`
 //! jobs/reports/            UNIQUE@HOST.batch                                             (to the master)
 //! jobs/ids/                1777: one file for each claimed job number, with the submission; owned by the submitter
-//! jobs/keys/               1777: UID/key, with which that user signs submissions
+//! jobs/keys/               1777: UID/key, with which that user signs submissions; UID/kept.*: see `queue::kept`
 //! jobs/closed/             ranges, and an empty directory for each other number that no new claim may take
 //! jobs/first-id            numbers below this are used up
 //! jobs/incoming/           1777: cmd.UNIQUE commands, each with its proof

@@ -28,4 +28,6 @@ pub(crate) use lease::blank_attr;
 pub(crate) use lease::{Borrower, Cover, Listed, ListedEntry, OpenDir, SeenLosses, guards};
 pub(crate) use page_cache::{Blocking, CachedFile, Change, Kernel, PageCache, PendingChange, Probe};
 pub use rpc::LayerReader;
-pub(crate) use rpc::{Contact, LongPoll, MAX_PARALLEL_SNAPSHOTS, RAW_NAME, SnapshotDir, Style, is_virtual};
+pub(crate) use rpc::{
+    Contact, LongPoll, MAX_PARALLEL_SNAPSHOTS, RAW_NAME, SnapshotDir, Style, is_virtual, warming,
+};

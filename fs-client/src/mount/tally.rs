@@ -10,6 +10,7 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 use wire::id::Ino;
+use wire::meta::Creator;
 use wire::meta::load::{Consumer, IoCounts, Workload};
 
 /// The most inodes in a tally.
@@ -79,8 +80,13 @@ impl Tally {
 
     /// The number of the consumer's job.
     pub(super) fn job(&self) -> Option<u64> {
+        self.creator().map(|creator| creator.job)
+    }
+
+    /// The consumer's job and task.
+    pub(super) fn creator(&self) -> Option<Creator> {
         match self.consumer.workload {
-            Workload::Job { job, .. } => Some(job),
+            Workload::Job { job, task } => Some(Creator { job, task }),
             Workload::Other | Workload::Vm(_) => None,
         }
     }

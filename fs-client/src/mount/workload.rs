@@ -4,6 +4,8 @@
 //! in a label: their standard input is an empty memory file called `brickyard job NUMBER TASK` or `brickyard vm NAME`. A
 //! session of ssh has the workload of the job's cgroup that its `sshd` has joined.
 //!
+//! Under the label `brickyard warm NUMBER`, direct reads count for that job, and fill the read caches of the bricks.
+//!
 //! A shepherd can also give its descendants a [`Deadline`] for their changes. The label's mtime then holds the deadline's
 //! milliseconds as negative seconds. That needs no request, and so holds on every mount of the host.
 //!
@@ -34,6 +36,14 @@ const CGROUP_READS_MAX: usize = 16;
 pub(super) struct Membership {
     pub(super) workload: Workload,
     pub(super) deadline: Option<Deadline>,
+    /// The thread reads ahead for a job that waits.
+    pub(super) only_warms: bool,
+}
+
+impl From<Workload> for Membership {
+    fn from(workload: Workload) -> Membership {
+        Membership { workload, ..Membership::default() }
+    }
 }
 
 /// The workload of a thread. `None` if it has none, or has ended.
@@ -77,15 +87,15 @@ impl Status {
         } else if self.name.starts_with("brickyard") || self.name == "exe" {
             // A shepherd is started through `/proc/self/exe`.
             let input = format!("/proc/{}/fd/0", self.pid);
-            let workload = of_label(std::fs::read_link(&input).ok()?.to_str()?)?;
+            let labelled = of_label(std::fs::read_link(&input).ok()?.to_str()?)?;
             // A user can pass a file to a process of root, as with `sudo`.
             let wanted = StatxFlags::UID | StatxFlags::MTIME;
             let file = rustix::fs::statx(CWD, input, AtFlags::STATX_DONT_SYNC, wanted).ok()?;
             let deadline = u64::try_from(-file.stx_mtime.tv_sec).ok().map(Duration::from_millis);
             let deadline = deadline.map(|known| Deadline::new(self.pid, current_deadline, known));
-            is_trusted(file.stx_uid).then_some(Membership { workload, deadline })
+            is_trusted(file.stx_uid).then_some(Membership { deadline, ..labelled })
         } else if self.name.starts_with("sshd") {
-            Some(Membership { workload: of_cgroups(&read_cgroups(self.pid)?)?, deadline: None })
+            Some(Membership::from(of_cgroups(&read_cgroups(self.pid)?)?))
         } else {
             None
         }
@@ -96,11 +106,12 @@ fn job(number: &str, task: &str) -> Option<Workload> {
     Some(Workload::Job { job: number.parse().ok()?, task: task.parse().ok()? })
 }
 
-fn of_label(link: &str) -> Option<Workload> {
+fn of_label(link: &str) -> Option<Membership> {
     let words: Vec<&str> = link.strip_prefix("/memfd:brickyard ")?.split(' ').collect();
     match words[..] {
-        ["job", number, task, "(deleted)"] => job(number, task),
-        ["vm", name, "(deleted)"] => Some(Workload::Vm(name.to_owned())),
+        ["job", number, task, "(deleted)"] => job(number, task).map(Membership::from),
+        ["warm", number, "(deleted)"] => Some(Membership { only_warms: true, ..job(number, "0")?.into() }),
+        ["vm", name, "(deleted)"] => Some(Workload::Vm(name.to_owned()).into()),
         _ => None,
     }
 }
@@ -170,6 +181,7 @@ mod tests {
 
     #[test]
     fn labels_and_cgroups_name_workloads() {
+        let of_label = |link| of_label(link).map(|found| found.workload);
         assert_eq!(of_label("/memfd:brickyard vm web-1 (deleted)"), Some(Workload::Vm("web-1".into())));
         for link in ["/dev/null", "/memfd:brickyard job 12 (deleted)", "/memfd:brickyard job x 1 (deleted)"] {
             assert_eq!(of_label(link), None);

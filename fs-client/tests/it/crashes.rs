@@ -21,7 +21,11 @@ const PAST: Timestamp = Timestamp { secs: 1000, nanos: 0 };
 const PROMPT: Duration = Duration::from_secs(15);
 
 async fn mkdir(client: &Client, parent: Ino, text: &str) -> Ino {
-    client.mkdir(parent, name(text), NewInode { mode: 0o755, umask: 0, uid: 0, gid: 0 }).await.unwrap().ino
+    client
+        .mkdir(parent, name(text), NewInode { mode: 0o755, umask: 0, uid: 0, gid: 0, creator: None.into() })
+        .await
+        .unwrap()
+        .ino
 }
 
 async fn rename(client: &Client, parent: Ino, from: &str, to: &str, mode: RenameMode) {

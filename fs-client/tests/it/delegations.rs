@@ -121,7 +121,7 @@ async fn a_name_that_is_lost_is_told_once() {
     let Some(m) = mounted(SessionClass::Standard).await else { return };
     let (other, namespace) = (m.cluster.client().await, &m.cluster.namespace);
     let mkdir = async |parent: Ino, text: &str| {
-        let new = NewInode { mode: 0o755, umask: 0, uid: 0, gid: 0 };
+        let new = NewInode { mode: 0o755, umask: 0, uid: 0, gid: 0, creator: None.into() };
         other.mkdir(parent, Name::new(text.as_bytes().to_vec()).unwrap(), new).await.unwrap().ino
     };
     let parent = mkdir(Ino::ROOT, "parent").await;
@@ -430,7 +430,7 @@ async fn a_directory_with_a_change_in_doubt_is_not_taken() {
     namespace.no_dirs.store(true, Ordering::SeqCst);
     let client = m.client.clone();
     let mkdir = tokio::spawn(async move {
-        let new = NewInode { mode: 0o755, umask: 0, uid: 0, gid: 0 };
+        let new = NewInode { mode: 0o755, umask: 0, uid: 0, gid: 0, creator: None.into() };
         client.mkdir(dir, Name::new(&b"late"[..]).unwrap(), new).await
     });
     until("it is under way", || m.client.stuck().iter().any(|call| call.what == "mkdir")).await;

@@ -18,7 +18,7 @@ use crate::cluster::{Cluster, pattern, read_write, until};
 use crate::holds::{as_flush, is_opens, is_release, is_stat};
 use crate::operations::{content, create, name};
 
-const NEW: NewInode = NewInode { mode: 0o644, umask: 0, uid: 3, gid: 4 };
+const NEW: NewInode = NewInode { mode: 0o644, umask: 0, uid: 3, gid: 4, creator: wire::version::Since(None) };
 
 /// Names come and go as POSIX says, and listings are stable.
 #[tokio::test(flavor = "multi_thread")]

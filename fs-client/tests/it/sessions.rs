@@ -46,7 +46,7 @@ async fn lost_replies_do_not_repeat_changes() {
     let cluster = Cluster::start().await;
     let client = cluster.client().await;
     cluster.namespace.lose_replies.store(1, Ordering::SeqCst);
-    let new = NewInode { mode: 0o755, umask: 0, uid: 0, gid: 0 };
+    let new = NewInode { mode: 0o755, umask: 0, uid: 0, gid: 0, creator: None.into() };
     client.mkdir(Ino::ROOT, Name::new(&b"d"[..]).unwrap(), new).await.unwrap();
     cluster.namespace.busy.store(3, Ordering::SeqCst);
     cluster.namespace.lose_replies.store(2, Ordering::SeqCst);
@@ -64,7 +64,7 @@ async fn lost_replies_do_not_repeat_changes() {
 async fn names_are_not_changed_again_in_another_session() {
     let cluster = Cluster::start().await;
     let (client, other) = (cluster.client().await, cluster.client().await);
-    let new = NewInode { mode: 0o755, umask: 0, uid: 0, gid: 0 };
+    let new = NewInode { mode: 0o755, umask: 0, uid: 0, gid: 0, creator: None.into() };
     client.mkdir(Ino::ROOT, name("old"), new.clone()).await.unwrap();
     cluster.namespace.lose_replies.store(1, Ordering::SeqCst);
     let renaming = tokio::spawn({
@@ -93,7 +93,7 @@ async fn attributes_are_not_changed_again_in_another_session() {
         let cluster = Cluster::start().await;
         let (client, other) = (cluster.client().await, cluster.client().await);
         let (namespace, is_refused) = (&cluster.namespace, fate == Fate::Refused);
-        let new = NewInode { mode: 0o755, umask: 0, uid: 0, gid: 0 };
+        let new = NewInode { mode: 0o755, umask: 0, uid: 0, gid: 0, creator: None.into() };
         let ino = client.mkdir(Ino::ROOT, Name::new(&b"d"[..]).unwrap(), new).await.unwrap().ino;
         let heard = if is_refused { None } else { Some(Errno::IO) };
 

@@ -115,6 +115,10 @@ impl Guard<'_> {
             F::ReadDir { ino, .. } | F::Watch { dir: ino, .. } => self.require_listable(*ino),
             F::List(list) => self.require_listable(list.dir),
             F::EntryOf(dir) => self.require_listable(queries::place(self.state, dir.0)?.parent),
+            F::JobFiles(request) => {
+                allow(!self.restrictions.hides_files())?;
+                self.require_listable(request.0.top)
+            }
             F::ListDirs(dirs) => retain(&mut dirs.0, |dir| self.require_listable(*dir)),
             F::ReadInline { ino } => self.require(*ino, READ).map(drop),
             F::GetInline(files) => retain(files, |ino| self.require(*ino, READ).map(drop)),
@@ -284,6 +288,7 @@ impl Guard<'_> {
                 self.require_related(snapshot.volume)
             }
             VolumeRequest::Find { ino } => self.require_reachable(*ino),
+            VolumeRequest::Unchanged(request) => self.require_reachable(request.0.dir),
             VolumeRequest::Snapshots { volume } => self.require_related(*volume),
             VolumeRequest::List { .. } | VolumeRequest::Diff(_) | VolumeRequest::Families(_) => {
                 allow(!self.restrictions.hides_files())
@@ -355,6 +360,8 @@ impl Guard<'_> {
 
     fn create(&self, parent: Ino, new: &mut NewInode) -> TxnResult<()> {
         let dir = self.require(parent, WRITE | EXECUTE)?;
+        // A restricted client cannot speak for a job.
+        *new.creator = None;
         if self.restrictions.no_root {
             for id in [&mut new.uid, &mut new.gid].into_iter().filter(|id| **id == 0) {
                 *id = NOBODY;

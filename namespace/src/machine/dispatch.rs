@@ -258,6 +258,7 @@ fn mutate(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> TxnResu
         | F::ReportOverload(_)
         | F::AwaitMoves(_)
         | F::EntryOf(_)
+        | F::JobFiles(_)
         | F::Deposit(_)
         | F::TakeAppendLease { .. }
         | F::ReleaseAppendLease { .. }

@@ -188,6 +188,16 @@ pub fn inline_data(ino: Ino) -> Vec<u8> {
     numbered(b'N', ino.0, &[])
 }
 
+/// `@ job ino`: the job has created the file.
+pub fn job_file(job: u64, ino: Ino) -> Vec<u8> {
+    numbered(b'@', job, &ino.0.to_be_bytes())
+}
+
+/// `@ job`: the prefix of a job's files.
+pub fn job_files(job: u64) -> Vec<u8> {
+    numbered(b'@', job, &[])
+}
+
 /// `O ino`.
 pub fn orphan(ino: Ino) -> Vec<u8> {
     numbered(b'O', ino.0, &[])
@@ -519,6 +529,10 @@ mod tests {
         assert_eq!(text(back_link(Ino(0x41))), r"P\x00\x00\x00\x00\x00\x00\x00A");
         assert_eq!(text(reserved(Ino(0x41))), r"n\x00\x00\x00\x00\x00\x00\x00A");
         assert_eq!(text(xattr(Ino(0x41), b"user.a")), r"X\x00\x00\x00\x00\x00\x00\x00Auser.a");
+        assert_eq!(
+            text(job_file(0x41, Ino(0x42))),
+            r"@\x00\x00\x00\x00\x00\x00\x00A\x00\x00\x00\x00\x00\x00\x00B"
+        );
         assert_eq!(text(orphan(Ino(0x41))), r"O\x00\x00\x00\x00\x00\x00\x00A");
         assert_eq!(text(session(SessionId(0x41))), r"S\x00\x00\x00\x00\x00\x00\x00A");
         assert_eq!(text(class(SessionId(0x41))), r"V\x00\x00\x00\x00\x00\x00\x00A");

@@ -23,7 +23,7 @@ use wire::id::{BootId, BrickId, DirCookie, Ino, NodeId, SessionId, SnapshotId};
 use wire::layout::FileLayout;
 use wire::map::Epochs;
 use wire::meta::{
-    Attr, Class, FileKind, Limits, Name, Reservation, Timestamp, TokenPurpose, TrashRule, Usage,
+    Attr, Class, Creator, FileKind, Limits, Name, Reservation, Timestamp, TokenPurpose, TrashRule, Usage,
 };
 use wire::ranges::Ranges;
 use wire::status::FsError;
@@ -103,6 +103,8 @@ pub struct Inode {
     pub quota: Since<6, u8>,
     /// See [`Attr::changes`].
     pub changes: Since<6, u64>,
+    /// The job that has created the regular file. The key [`job_file`](crate::store::keys::job_file) leads back here.
+    pub creator: Since<6, Option<Creator>>,
 }
 
 /// Bytes of lower layers that no reader sees through a certain layer. There may be others.
@@ -480,6 +482,7 @@ pub(crate) mod tests {
                 overwrites: Default::default(),
                 quota: Default::default(),
                 changes: Default::default(),
+                creator: Default::default(),
                 parent: Ino(1),
                 next_cookie: DirCookie(16),
                 target: Bytes::from_static(b"ab"),

@@ -25,7 +25,7 @@ fn caller(uid: u32, groups: Option<&[u32]>, source: SeenEntry, target: SeenEntry
 
 impl World {
     fn dir_with(&mut self, parent: Ino, text: &str, mode: u16, uid: u32) -> Ino {
-        let new = NewInode { mode, umask: 0, uid, gid: GROUP };
+        let new = NewInode { mode, umask: 0, uid, gid: GROUP, creator: None.into() };
         self.attr_of(FsRequest::Mkdir { parent, name: name(text), new }).ino
     }
 

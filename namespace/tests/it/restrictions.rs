@@ -219,7 +219,7 @@ fn client_without_root_creates_nothing_owned_by_root() {
     let node = |kind, id| FsRequest::Mknod {
         parent: tmp,
         name: name("new"),
-        new: NewInode { mode: 0o4755, umask: 0, uid: id, gid: id },
+        new: NewInode { mode: 0o4755, umask: 0, uid: id, gid: id, creator: None.into() },
         kind,
         rdev: 0,
     };

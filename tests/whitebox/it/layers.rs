@@ -144,7 +144,7 @@ impl Site {
 }
 
 pub async fn make_volume(client: &Client) -> Result<Ino> {
-    let new = NewInode { mode: 0o755, umask: 0, uid: 0, gid: 0 };
+    let new = NewInode { mode: 0o755, umask: 0, uid: 0, gid: 0, creator: None.into() };
     let dir = client.mkdir(Ino::ROOT, Name::new("v")?, new).await?.ino;
     client.volume_request(VolumeRequest::Create { dir }).await?;
     Ok(dir)

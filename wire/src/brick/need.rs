@@ -103,6 +103,12 @@ impl Need {
         })
     }
 
+    /// The layers in the request's chain whose data it reads.
+    pub fn read_layers(&self) -> Vec<Ino> {
+        let Need::Read(wanted) = self else { return Vec::new() };
+        wanted.layers.iter().map(|layer| layer.data).collect()
+    }
+
     /// The layers in the request's chain that hide bytes of a lower one from it.
     pub fn upper_layers(&self) -> Vec<Ino> {
         let (Need::Read(wanted) | Need::Write(_, wanted)) = self else { return Vec::new() };

@@ -14,6 +14,7 @@ mod delegation;
 mod file_lease;
 mod flags;
 mod fs;
+mod job_files;
 mod listing;
 pub mod load;
 mod lock;
@@ -61,6 +62,7 @@ pub use fs::{
     Access, AttrChanges, DeferredSetAttr, DirEntry, FsReply, FsRequest, KernelCheck, LegacyFlush, NewInode,
     Ownership, RenameMode, ReservedInodes, SeenEntry, StatFs, XattrMode,
 };
+pub use job_files::{Creator, JOB_XATTR, JobFile, JobFiles, JobFilesRequest};
 pub use listing::{InlineData, LeasedPage, List, MAX_DIRECTORY_BATCH, MAX_INLINE_BATCH, Page, PageStart};
 pub use lock::{
     LockHeld, LockKind, LockMode, LockPlace, LockRange, LockRecall, LockRequest, LockWaiter, ReturnedLocks,

@@ -89,6 +89,10 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
         self.read_intact(key, offset, len, Source::CacheFirst)
     }
 
+    fn cache_next_read(&self, file: wire::id::Ino) {
+        self.cache.forget_misses(file);
+    }
+
     fn start_ring(&self) -> Option<ReadRing> {
         self.disk.start_ring()
     }

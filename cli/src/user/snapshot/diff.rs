@@ -117,7 +117,7 @@ pub(super) fn run(options: &Options) -> Result<ExitCode> {
             to.iter().chain([&from]).try_for_each(|snapshot| require_access(&volume, &snapshot.name))?;
             let new =
                 to.as_ref().map_or_else(|| volume.path().to_owned(), |to| volume.snapshot_path(&to.name));
-            walk([&volume.snapshot_path(&from.name), &new], &top)
+            walk([&volume.snapshot_path(&from.name), &new], &top, &[])
         }
     })?;
     let lines = lines.iter().filter(|line| line.touches(&top));
@@ -246,8 +246,22 @@ fn from_cluster(
     Ok(all.lines)
 }
 
-/// Compares `top` below two roots by the change times. Also returns whether it could read all directories.
-fn walk(roots: [&Path; 2], top: &Path) -> Result<(BTreeSet<Line>, bool)> {
+/// The lines of [`walk`] as text, with paths from `top` on. A directory's own change is left out, because its entries show that.
+pub(in crate::user) fn walk_without(
+    roots: [&Path; 2],
+    top: &Path,
+    except: &[&Path],
+) -> Result<(Vec<String>, bool)> {
+    let (lines, is_complete) = walk(roots, top, except)?;
+    let lines = lines.into_iter().filter(|line| !(line.is_directory && line.change == Change::Modified));
+    let from_top =
+        |line: Line| Line { path: line.path.strip_prefix(top).unwrap_or(&line.path).to_owned(), ..line };
+    Ok((lines.map(|line| from_top(line).as_text()).collect(), is_complete))
+}
+
+/// Compares `top` below two roots by the change times, without the trees `except`. Also returns whether it could read all
+/// directories.
+fn walk(roots: [&Path; 2], top: &Path, except: &[&Path]) -> Result<(BTreeSet<Line>, bool)> {
     let [old, new] = roots.map(|root| look_up(root, top));
     let (old, new) = (old.with_context(|| printed(top))?, new.with_context(|| printed(top))?);
     let device =
@@ -257,6 +271,9 @@ fn walk(roots: [&Path; 2], top: &Path) -> Result<(BTreeSet<Line>, bool)> {
     // Symbolic links above `top` are followed, as in `look_up`.
     let mut cursors = roots.map(|root| Cursor::new(&Node::directory(&root.join(top))?));
     while let Some((path, sides)) = pending.pop() {
+        if except.contains(&path.as_path()) {
+            continue;
+        }
         lines.extend(compare(&sides).into_iter().map(|(change, is_directory)| Line {
             path: path.clone(),
             change,

@@ -3,7 +3,7 @@
 //! [`diff`] lists what has changed between two snapshots, and [`restore`] clones files out of one.
 //! [`versions`] lists the snapshots in which a file differs. [`paths`] finds a user's path in a snapshot.
 
-mod diff;
+pub(super) mod diff;
 mod in_use;
 mod paths;
 mod restore;

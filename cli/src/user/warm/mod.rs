@@ -38,6 +38,9 @@ pub struct WarmOptions {
     /// Print one JSON object instead of text
     #[arg(long)]
     pub json: bool,
+    /// Read at most so many bytes, past the page cache. The master does that for a job's `--warm`
+    #[arg(long, value_name = "BYTES", hide = true)]
+    pub bricks: Option<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -59,7 +62,8 @@ pub fn run(options: &WarmOptions) -> Result<ExitCode> {
     // Without this figure, only the warning is missing.
     let free_bytes = Meminfo::current().ok().and_then(|memory| memory.mem_available);
     let runtime = tokio::runtime::Builder::new_current_thread().build().context("cannot start threads")?;
-    let Totals { files, bytes, failed } = runtime.block_on(read_all(Walk::new(&options.dirs)))?;
+    let Totals { files, bytes, failed } =
+        runtime.block_on(read_all(Walk::new(&options.dirs), options.bricks))?;
     let elapsed_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
     let too_little = free_bytes.filter(|free| bytes > *free);
     if options.json {
@@ -85,14 +89,20 @@ pub fn run(options: &WarmOptions) -> Result<ExitCode> {
     Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-async fn read_all(walk: Walk) -> Result<Totals> {
-    let start = |found: Result<Found>| {
+async fn read_all(walk: Walk, direct_bytes: Option<u64>) -> Result<Totals> {
+    let with_size = |left: &mut u64, found: Result<Found>| {
+        let size = found.as_ref().map_or(0, |found| found.node.meta.len()).min(*left);
+        (std::mem::replace(left, *left - size) > 0).then_some((found, size))
+    };
+    let start = |(found, size): (Result<Found>, u64)| {
         tokio::task::spawn_blocking(move || {
             let found = found?;
-            read(&found).with_context(|| format!("cannot read {}", shown(&found.path)))
+            read(&found, size, direct_bytes.is_some())
+                .with_context(|| format!("cannot read {}", shown(&found.path)))
         })
     };
-    let mut reads = stream::iter(walk).map(start).buffer_unordered(PARALLEL_FILES);
+    let files = walk.scan(direct_bytes.unwrap_or(u64::MAX), with_size);
+    let mut reads = stream::iter(files).map(start).buffer_unordered(PARALLEL_FILES);
     let mut totals = Totals::default();
     let mut progress = ProgressLine::new("read");
     while let Some(outcome) = reads.next().await {
@@ -113,14 +123,15 @@ async fn read_all(walk: Walk) -> Result<Totals> {
     Ok(totals)
 }
 
-/// Reads a file up to the size that the walk has seen, so that a growing file ends. It skips the holes of a large file.
-/// Returns the bytes.
-fn read(found: &Found) -> io::Result<u64> {
-    let size = found.node.meta.len();
+/// Reads a file up to `size`, so that a growing file ends. It skips the holes of a large file. Returns the bytes.
+fn read(found: &Found, size: u64, is_direct: bool) -> io::Result<u64> {
     let is_large = size > READ_BYTES as u64;
     // A mount with `-o streams=N` bypasses the page cache for the first handle of a large file.
     let _first = is_large.then(|| found.node.open_for_reading()).transpose()?;
     let file = found.node.open_for_reading()?;
+    if is_direct {
+        rustix::fs::fcntl_setfl(&file, rustix::fs::OFlags::DIRECT)?;
+    }
     let read_range = |range: Range<u64>| {
         (&file).seek(SeekFrom::Start(range.start))?;
         let mut data = BufReader::with_capacity(READ_BYTES, (&file).take(range.end - range.start));
@@ -153,7 +164,7 @@ mod tests {
             file.write_all_at(&vec![1; READ_BYTES], offset)?;
         }
         let found = Walk::new(&[dir.path().into()]).next().context("no file")??;
-        assert_eq!(read(&found)?, 2 * READ_BYTES as u64);
+        assert_eq!(read(&found, 1 << 40, false)?, 2 * READ_BYTES as u64);
         Ok(())
     }
 }

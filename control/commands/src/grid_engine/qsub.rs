@@ -43,6 +43,13 @@ The job
   -t N[-M[:S]]    an array of tasks N, N+S, ... up to M
   -tc N           at most N tasks of the array at once
 
+Frozen directories and data
+  -freeze DIR,...         the job sees these directories as they are now, read-only, at their usual paths
+  -freeze_except DIR,...  directories below them that stay live, such as that of the output
+  -freeze_from JOB        the frozen directories of that job of yours, in place of the two options above
+  -retain TIME            keep the submission and its frozen directories for brickyard job rerun, such as 14d
+  -warm DIR,...           the bricks read these directories ahead while the job is next in line
+
 Resources
   -l NAME=VALUE,...     such as h_rt=1:00:00, h_vmem=2G (for each slot), gpu=1, excl=true; qconf -sc lists them
   -q QUEUE[@HOST],...   queues; HOST may be a pattern or @GROUP

@@ -23,6 +23,7 @@ use plan::planner::{self, Assume};
 use plan::{Actor, JobId, NewJob};
 use queue::claims::Claim;
 use queue::job_snapshots::JobSnapshot;
+use queue::kept::Kept;
 use queue::limits::SUBMISSION_MAX;
 use queue::paths::QueuePaths;
 use queue::recover;
@@ -120,6 +121,7 @@ impl Submitter {
             spec.snapshot =
                 Some(JobSnapshot::of(spec.cwd.as_ref().unwrap_or(&self.here)).map_err(Refusal::because)?);
         }
+        options.data.apply(self, spec).map_err(|failure| Refusal::because(failure.text))?;
         let view = options
             .needs_queue()
             .then(|| View::with(self.layout.clone(), self.settings.clone()))
@@ -136,7 +138,8 @@ impl Submitter {
         request::for_previous_version(&mut spec.request, self.layout.root()).map_err(Refusal::because)
     }
 
-    fn check(&self, spec: &Spec) -> Result<(), Refusal> {
+    /// Checks a job that has all its options.
+    pub fn check(&self, spec: &Spec) -> Result<(), Refusal> {
         let new = self.job(spec);
         view::admit(&self.layout, &self.settings, &new, &self.me)??;
         for component in &spec.request.components {
@@ -280,6 +283,29 @@ fn own_key(layout: &Layout) -> Result<UserKey, Failure> {
     })
 }
 
+/// Takes the snapshots of a job that has its number, and returns its submission.
+fn seal(layout: &Layout, spec: &mut Spec, script: &[u8], key: &UserKey) -> files::Result<Vec<u8>> {
+    if let Some(snapshot) = &mut spec.snapshot {
+        snapshot.take(spec.id)?;
+    }
+    if let Some(frozen) = &mut spec.frozen {
+        frozen.take(rustix::process::geteuid().as_raw())?;
+    }
+    let bytes = submission::encode(spec, script, key)?;
+    if bytes.len() as u64 > SUBMISSION_MAX {
+        return files::refuse(format!(
+            "script, arguments and environment have more than {} MiB",
+            SUBMISSION_MAX >> 20
+        ));
+    }
+    if let Some(frozen) = &spec.frozen {
+        // In this order, because the master deletes a snapshot that no kept submission names.
+        Kept::store(layout, key, spec.id, frozen, &bytes)?;
+        frozen.require_snapshots()?;
+    }
+    Ok(bytes)
+}
+
 /// `within_limit` is asked once the job has its number.
 fn store(
     layout: &Layout,
@@ -298,17 +324,13 @@ fn store(
         let claim = Claim::new(layout)?;
         spec.id = claim.id;
         within_limit(spec.id)?;
-        if let Some(Err(error)) = spec.snapshot.as_mut().map(|snapshot| snapshot.take(spec.id)) {
-            void_claim(layout, spec.id)?;
-            return Err(error.into());
-        }
-        let bytes = submission::encode(spec, script, &key)?;
-        if bytes.len() as u64 > SUBMISSION_MAX {
-            return Err(not_stored(format!(
-                "script, arguments and environment have more than {} MiB",
-                SUBMISSION_MAX >> 20
-            )));
-        }
+        let bytes = match seal(layout, spec, script, &key) {
+            Ok(bytes) => bytes,
+            Err(error) => {
+                void_claim(layout, spec.id)?;
+                return Err(error.into());
+            }
+        };
         if boot_seconds() - begin > CLAIM_USE_MAX_S {
             continue;
         }

@@ -12,6 +12,7 @@ use files::{Stop, disk};
 use ha::stream::{Frame, Received, Receiver, Sender, Start, Stream};
 use plan::JobId;
 use plan::config::resources::whole;
+use queue::frozen::Call;
 use queue::paths::QueuePaths;
 use queue::streams;
 use steps::x11::Screen;
@@ -19,6 +20,7 @@ use steps::x11::Screen;
 use super::signals::{ENDING, Signals};
 use super::submit;
 use crate::grid_engine::wait::{self, Progress};
+use crate::job::exported::exported;
 use crate::job::options::getopt::Given;
 use crate::job::submit::Submitter;
 use crate::{Failure, warn};
@@ -115,6 +117,8 @@ pub(super) struct Request<'a> {
     pub name: &'a str,
     /// The command, for `scontrol show job`.
     pub words: &'a [String],
+    /// The arguments of `srun` or `salloc` as they were typed.
+    pub typed: &'a [String],
     /// The options of each component.
     pub given: &'a [Vec<Given>],
     /// `--immediate`.
@@ -240,6 +244,10 @@ impl Allocation {
         // Each step brings its own.
         spec.environment.clear();
         spec.rerun = Some(false);
+        if let Some(frozen) = &mut spec.frozen {
+            let words = [&[request.voice.command.to_owned()], request.typed].concat();
+            frozen.call = Some(Call { words, environment: exported() });
+        }
         let signals = Signals::catch()?;
         submit::store(&submitter, &mut spec, b"")?;
         let (id, layout) = (spec.id, submitter.layout);

@@ -37,8 +37,10 @@ pub const ROWS_MAX: usize = 100;
 /// A job, or one task of an array.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct JobName {
-    job: u64,
-    task: Option<u64>,
+    /// The job's number.
+    pub job: u64,
+    /// The task's number, if one task of an array is meant.
+    pub task: Option<u64>,
 }
 
 impl JobName {
@@ -117,6 +119,29 @@ pub struct JobReport {
     pub tasks: Vec<Task>,
     /// The runs after which a task has waited again, the newest first.
     pub earlier_runs: Vec<Task>,
+    /// The files that it has created and that still exist. `None` if the mount cannot tell.
+    pub files: Option<Files>,
+}
+
+/// The sum of some files.
+#[derive(Debug, Clone, Copy)]
+pub struct Files {
+    /// Their number.
+    pub count: u64,
+    /// Their size.
+    pub bytes: u64,
+}
+
+impl Files {
+    /// Asks the mount that has the control directory `root`.
+    fn of(root: &Path, job: JobId, task: Option<u64>) -> Option<Files> {
+        let task = task.map(|task| format!(".{task}")).unwrap_or_default();
+        let mut value = [0; 64];
+        let name = format!("system.brickyard.files.{job}{task}");
+        let length = rustix::fs::getxattr(root.join(".."), name, &mut value[..]).ok()?;
+        let (count, bytes) = str::from_utf8(&value[..length]).ok()?.split_once(' ')?;
+        Some(Files { count: count.parse().ok()?, bytes: bytes.parse().ok()? })
+    }
 }
 
 /// What a list of jobs is searched for. An empty field selects all.
@@ -277,7 +302,8 @@ pub fn job(root: &Path, name: JobName) -> Result<JobReport, Failure> {
         let efficiency = row.started_s.map(|_| Efficiency::of(row, &mut reader)).transpose()?;
         tasks.push(Task { efficiency, ..task_of(row) });
     }
-    Ok(JobReport { counts, tasks, earlier_runs: earlier_runs(&listing, &wanted, name, &rows)? })
+    let files = rows.first().and_then(|row| Files::of(root, row.id, name.task));
+    Ok(JobReport { counts, tasks, earlier_runs: earlier_runs(&listing, &wanted, name, &rows)?, files })
 }
 
 /// The runs of a job that none of its `rows` shows.

@@ -69,7 +69,8 @@ pub(crate) fn main(args: Vec<OsString>) -> ExitCode {
 }
 
 fn salloc(args: Vec<OsString>) -> Result<(), Failure> {
-    let (mut all, mut words) = components::parse(&[&[OWN, OPTIONS].concat()], text_args(args)?)
+    let typed = &text_args(args)?;
+    let (mut all, mut words) = components::parse(&[&[OWN, OPTIONS].concat()], typed.clone())
         .map_err(|text| Failure { text, code: USAGE_ERROR })?;
     all.iter().try_for_each(|own| submit::check_together(own))?;
     let mut given = [submit::from_environment("SALLOC"), all.remove(0)].concat();
@@ -91,7 +92,7 @@ fn salloc(args: Vec<OsString>) -> Result<(), Failure> {
         (take_patience(&mut given)?, take(&mut given, "kill-command").map(signal).transpose()?);
     all.insert(0, given);
     if has_no_shell {
-        let id = Request { voice, name: "no-shell", words: &[], given: &all, patience }.hold()?;
+        let id = Request { voice, name: "no-shell", words: &[], typed, given: &all, patience }.hold()?;
         voice.info(&format!("Granted job allocation {id}"));
         return Ok(());
     }
@@ -100,8 +101,14 @@ fn salloc(args: Vec<OsString>) -> Result<(), Failure> {
         words.push(shell.unwrap_or_else(|| "/bin/sh".into()));
     }
 
-    let (allocation, signals) =
-        Allocation::request(&Request { voice, name: "interactive", words: &words, given: &all, patience })?;
+    let (allocation, signals) = Allocation::request(&Request {
+        voice,
+        name: "interactive",
+        words: &words,
+        typed,
+        given: &all,
+        patience,
+    })?;
     voice.info(&format!("Granted job allocation {}", allocation.id));
     if bell.is_some_and(|(name, _)| name == "bell") && std::io::stderr().is_terminal() {
         let _closed_is_fine = std::io::stderr().write_all(b"\x07");

@@ -42,6 +42,13 @@ The job
   -a, --array LIST[%LIMIT]   tasks, such as 0-9, 1-20:2 or 1,5,9-12%2
   --comment TEXT; --wckey TEXT
 
+Frozen directories and data
+  --freeze DIR,...           the job sees these directories as they are now, read-only, at their usual paths
+  --freeze-except DIR,...    directories below them that stay live, such as that of the output
+  --freeze-from JOB          the frozen directories of that job of yours, in place of the two options above
+  --retain TIME              keep the submission and its frozen directories for brickyard job rerun, such as 14d
+  --warm DIR,...             the bricks read these directories ahead while the job is next in line
+
 Resources
   -p, --partition QUEUE,...  (default: the one that sinfo marks with *)
   -A, --account PROJECT

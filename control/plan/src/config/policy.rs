@@ -9,11 +9,14 @@ use serde::Deserialize;
 use crate::config::billing::{Billing, BudgetPeriod};
 use crate::config::mail::MailConfig;
 use crate::config::quota_sets::QuotaSetEntry;
+use crate::config::size::Size;
 
 /// The file's name in `config/`.
 pub const FILE: &str = "scheduler.toml";
 /// The name of a cluster without `cluster_name`.
 pub const CLUSTER_NAME: &str = "brickyard";
+/// The namespace deletes a job's snapshot at this age.
+const RETAIN_MAX: Duration = Duration::from_secs(30 * 86_400);
 
 /// `docs/admin/policies.md` describes each key. In the limits, 0 means none.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
@@ -71,6 +74,11 @@ pub struct Policy {
     pub window: usize,
     /// Jobs for which one planning pass reserves resources.
     pub reservations: usize,
+    /// The longest `--retain`.
+    #[serde(deserialize_with = "duration::<0, _>")]
+    pub max_retain: Duration,
+    /// The most that the bricks read ahead for one job.
+    pub max_warm: Size,
     /// How the master sends mail.
     pub mail: MailConfig,
     /// The resource quota sets as they are written. The settings also have their parsed rules.
@@ -105,6 +113,8 @@ impl Default for Policy {
             max_slots_per_user: 0,
             window: 10_000,
             reservations: 32,
+            max_retain: RETAIN_MAX,
+            max_warm: Size::mib(4096),
             mail: MailConfig::default(),
             quota_set: Vec::new(),
         }
@@ -132,6 +142,8 @@ impl Policy {
             ("billing", self.billing != stock.billing),
             ("queue_billing", !self.queue_billing.is_empty()),
             ("budget_period", self.budget_period != stock.budget_period),
+            ("max_retain", self.max_retain != stock.max_retain),
+            ("max_warm", self.max_warm != stock.max_warm),
         ];
         keys.into_iter().find_map(|(key, is_used)| is_used.then_some(key))
     }
@@ -151,6 +163,9 @@ impl Policy {
         }
         if !files::names::plain_name(&self.cluster_name) {
             return Err("cluster_name may only have up to 64 letters, digits, \".\", \"_\" and \"-\"".into());
+        }
+        if self.max_retain > RETAIN_MAX {
+            return Err("max_retain may be 30 days at most, because the snapshots of jobs end then".into());
         }
         if self.window == 0 {
             return Err("window must be at least 1".into());

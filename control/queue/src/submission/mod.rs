@@ -25,12 +25,14 @@ use plan::{JobId, NewJob, Ranges, Request, TaskRange};
 use serde::{Deserialize, Serialize};
 
 use crate::formats;
+use crate::frozen::{DIRS_MAX, Frozen};
 use crate::job_snapshots::JobSnapshot;
 use crate::limits::SUBMISSION_MAX;
 use crate::paths::QueuePaths;
 
-/// Version 2 adds the fields from `request` on, version 4 the signature, and version 5 further fields of the request.
-const KIND: Kind = Kind { name: "submission", version: formats::NEWEST };
+/// Version 2 adds the fields from `request` on, version 4 the signature, version 5 further fields of the request, and version 6
+/// `frozen` and `warm`.
+const KIND: Kind = Kind { name: "submission", version: 6 };
 
 /// The least umask of a job, unless Slurm's commands have submitted it.
 pub const UMASK: u32 = 0o022;
@@ -136,6 +138,12 @@ pub struct Spec {
     /// `-snapshot`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub snapshot: Option<JobSnapshot>,
+    /// `--freeze`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub frozen: Option<Box<Frozen>>,
+    /// `--warm`: the absolute paths of the directories that the bricks read ahead.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub warm: Vec<String>,
     /// The bits of the submitter's umask that [`UMASK`] lacks.
     #[serde(default, skip_serializing_if = "is_default")]
     pub extra_umask: u32,
@@ -305,18 +313,25 @@ impl Spec {
         if self.command.as_ref().is_some_and(String::is_empty) {
             return Some("the command is empty".into());
         }
+        if self.frozen.is_some() && self.request.image().is_some() {
+            return Some("a job in a VM cannot have frozen directories".into());
+        }
+        if self.warm.len() > DIRS_MAX {
+            return Some(format!("a job may warm {DIRS_MAX} directories"));
+        }
         let texts = [&self.command, &self.interpreter, &self.cwd, &self.stdin, &self.stdout, &self.stderr];
         let nul = texts
             .into_iter()
             .flatten()
             .chain(&self.args)
             .chain(self.snapshot.iter().map(|snapshot| &snapshot.path))
+            .chain(&self.warm)
             .chain(self.environment.values())
             .any(|t| t.contains('\0'));
         if nul || self.environment.keys().any(|k| k.is_empty() || k.contains(['\0', '='])) {
             return Some("there is a NUL in it".into());
         }
-        None
+        self.frozen.as_ref()?.fault()
     }
 }
 
@@ -332,7 +347,9 @@ fn content(spec: &Spec, script: &[u8]) -> Result<Vec<u8>> {
 pub fn encode(spec: &Spec, script: &[u8], key: &UserKey) -> Result<Vec<u8>> {
     let content = content(spec, script)?;
     let line = format!("{} {}\n", key.name, key.sign(&content));
-    Ok(sealed::seal(KIND, &[line.as_bytes(), &content].concat()))
+    // The previous release can read all other submissions.
+    let version = if spec.frozen.is_some() || !spec.warm.is_empty() { KIND.version } else { formats::NEWEST };
+    Ok(sealed::seal(Kind { version, ..KIND }, &[line.as_bytes(), &content].concat()))
 }
 
 /// The line with the signature, which is empty if there is none, and the rest.

@@ -35,6 +35,7 @@ pub mod repair;
 mod reports;
 mod sweeper;
 mod vms;
+pub(crate) mod warming;
 
 #[cfg(test)]
 mod hostile;
@@ -141,6 +142,7 @@ pub(crate) struct Master {
     is_guarded: bool,
     streaks: offers::Streaks,
     progress: progress::Progress,
+    warming: warming::Warming,
     /// When the last two submissions were accepted.
     last_submissions: [Option<Instant>; 2],
     /// Something has changed since the last planning pass.
@@ -197,6 +199,7 @@ impl Master {
             is_guarded: false,
             streaks: offers::Streaks::default(),
             progress: progress::Progress::new(),
+            warming: warming::Warming::default(),
             last_submissions: [None; 2],
             needs_plan: true,
             next_announcement: now,
@@ -271,6 +274,7 @@ impl Master {
         self.needs_plan = true;
         let more = self.dispatch()?;
         self.commit()?;
+        self.warm_next_jobs(now)?;
         // The write lease shows the lines to other hosts at once, and the journal restores them after a crash.
         self.ledger.sync()?;
         if self.ledger.notice_rotation()? {

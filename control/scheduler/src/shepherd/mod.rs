@@ -23,6 +23,7 @@ mod components;
 mod dialects;
 mod dir_watch;
 pub(crate) mod environment;
+mod frozen;
 mod fs_usage;
 mod gpus;
 mod guard;
@@ -66,6 +67,7 @@ use files::{At, Result};
 use plan::Exit;
 use plan::record::failed;
 
+use crate::master::warming;
 use crate::spool::{self, User, Work};
 pub(crate) use host_rules::HostRules;
 use series::Shepherd;
@@ -78,8 +80,11 @@ const SYNCED_AFTER_MS: i64 = 1_000;
 /// The argument that makes the second stage.
 const STAGE: &str = "--start";
 
-/// Runs the server of shepherds, or a second stage. `args` are those after `shepherd`.
+/// Runs the server of shepherds, a second stage, or the reader of a data set. `args` are those after `shepherd`.
 pub fn main(args: Vec<OsString>) -> ExitCode {
+    if args.first().is_some_and(|first| first == warming::WARM) {
+        return warming::main(&args[1..]);
+    }
     let mut args = args.into_iter();
     match (args.next(), args.next(), args.next()) {
         (Some(stage), Some(dir), None) if stage == STAGE => {

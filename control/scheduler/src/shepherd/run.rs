@@ -22,16 +22,18 @@ use plan::slurm::{Reach, Signals};
 use rustix::process::{Pid, Signal};
 
 use super::cgroup::{Account, Cgroups};
+use super::frozen::View;
 use super::guard::RunLock;
 use super::lease::Renewer;
 use super::memory::{MemorySampler, Words};
+use super::mount::MountProbe;
 use super::processes::{kill_leftovers, reap, reset_usage, signal_descendants, signal_members, usage};
 use super::rules::{Act, Cause, Interruption, Rules, Seen};
 use super::scratch::Remover;
 use super::scratch_space::ScratchSpace;
 use super::series::Shepherd;
 use super::stage::{Role, Stage};
-use super::starter::Refusal;
+use super::starter::{Refusal, chosen_group};
 use super::write_back::WriteBack;
 use super::{fs_usage, own, remote, scratch, script_path, steps, unbegun_at_shutdown};
 use crate::config::SHORT;
@@ -119,9 +121,11 @@ impl<'a, 'dir> Run<'a, 'dir> {
             None => fs_usage::collect(self.work),
         };
         // A job that was fenced may have failed by itself before it was killed.
-        match self.shepherd.lock.as_ref().and_then(RunLock::held).and_then(HeldLock::confirm) {
+        let of_lock = self.shepherd.lock.as_ref().and_then(RunLock::held).and_then(HeldLock::confirm);
+        let of_view = || Some(self.shepherd.view.as_ref()?.confirm()?.to_owned());
+        match of_lock.map(|loss| loss.to_string()).or_else(of_view) {
             Some(loss) if !exit.unbegun => {
-                Exit { usage: exit.usage, ..Exit::lost(started_ms, ended_ms, loss.to_string()) }
+                Exit { usage: exit.usage, ..Exit::lost(started_ms, ended_ms, loss) }
             }
             _ => Exit { started_ms, ended_ms, ..exit },
         }
@@ -150,6 +154,9 @@ impl<'a, 'dir> Run<'a, 'dir> {
     fn execute(&mut self, script: &[u8]) -> Result<Exit> {
         let work = self.work;
         self.renewer = Renewer::begin(work)?;
+        if let Err(refusal) = self.make_view() {
+            return Ok(refusal.into_exit());
+        }
         if !work.is_first_host() {
             return self.job(Role::Tasks);
         }
@@ -176,6 +183,23 @@ impl<'a, 'dir> Run<'a, 'dir> {
         Ok(exit)
     }
 
+    /// Makes the view of a job with frozen directories, unless that of the series' last run is still whole.
+    fn make_view(&mut self) -> Result<(), Refusal> {
+        let work = self.work;
+        self.shepherd.view.take_if(|view| view.confirm().is_some());
+        let Some(frozen) = work.spec.frozen.as_ref().filter(|_| self.shepherd.view.is_none()) else {
+            return Ok(());
+        };
+        let mount = MountProbe::now(Path::new(&work.root));
+        let group = chosen_group(work)?.unwrap_or(work.person.gid);
+        let view = View::make(work, frozen, group).map_err(|error| Refusal {
+            away: mount.was_interrupted(),
+            ..Refusal::new(failed::CHDIR, format!("can't freeze its directories on {}: {error}", work.host))
+        })?;
+        self.shepherd.view = Some(view.into());
+        Ok(())
+    }
+
     /// Starts a stage. Returns its process and the pipe on which it reports.
     fn start(&self, role: Role) -> Result<(Pid, Words)> {
         let (reader, writer) =
@@ -191,6 +215,7 @@ impl<'a, 'dir> Run<'a, 'dir> {
             dir: self.dir,
             work: Cow::Borrowed(self.work),
             lock,
+            view: self.shepherd.view.as_deref().map(View::path_for_children),
             login: self.shepherd.login.as_ref(),
         }
     }
@@ -218,8 +243,9 @@ impl<'a, 'dir> Run<'a, 'dir> {
                 spool::read_shutdown(self.dir).or(self.shepherd.is_signalled.then_some(SHUTDOWN_GRACE));
             self.shutdown = grace.map(|grace| Shutdown { since: Instant::now(), grace });
         }
-        let is_fenced = self.shepherd.lock.as_ref().and_then(RunLock::loss).is_some();
-        Orders { kill: is_fenced.then_some(Kill::Now).or(orders.kill), ..orders }
+        let is_lost = self.shepherd.lock.as_ref().and_then(RunLock::loss).is_some()
+            || self.shepherd.view.as_deref().and_then(View::loss).is_some();
+        Orders { kill: is_lost.then_some(Kill::Now).or(orders.kill), ..orders }
     }
 
     /// Runs a command of the administrator. Returns how it has failed, with `code` if the fault is the queue's.

@@ -41,22 +41,26 @@ fn local_path(asked: &str, work: &Work) -> String {
     }
 }
 
-/// The job's standard input, output and error.
-pub(super) struct Files {
-    pub stdin: File,
+/// Opens the job's standard input as the user, and notes its path.
+///
+/// Only the job itself `waits` for the other end of a FIFO. A prolog that waited until its limit would close the queue.
+pub(super) fn open_input(work: &Work, places: &mut JobPaths, waits: bool) -> Result<File, Refusal> {
+    let asked = work.spec.stdin.as_ref().map_or("/dev/null".into(), |path| local_path(path, work));
+    let path = Path::new(&places.cwd).join(asked);
+    places.stdin = path.to_string_lossy().into_owned();
+    open_file(OpenOptions::new().read(true), &path, waits)
+}
+
+/// The job's standard output and error.
+pub(super) struct Outputs {
     pub stdout: File,
     pub stderr: File,
 }
 
-impl Files {
-    /// Opens them as the user, and notes their paths. `replace` empties output files that exist.
-    ///
-    /// Only the job itself `waits` for the other end of a FIFO. A prolog that waited until its limit would close the queue.
-    pub fn open(work: &Work, places: &mut JobPaths, replace: bool, waits: bool) -> Result<Files, Refusal> {
+impl Outputs {
+    /// Opens them as the user, and notes their paths. `replace` empties files that exist. `waits` is as for [`open_input`].
+    pub fn open(work: &Work, places: &mut JobPaths, replace: bool, waits: bool) -> Result<Outputs, Refusal> {
         let (spec, cwd) = (&work.spec, PathBuf::from(&places.cwd));
-        let stdin_path =
-            cwd.join(spec.stdin.as_ref().map_or("/dev/null".into(), |path| local_path(path, work)));
-        let stdin = open_file(OpenOptions::new().read(true), &stdin_path, waits)?;
         let (stdout_path, stdout) = open_output(work, spec.stdout.as_deref(), 'o', &cwd, waits)?;
         let (stderr_path, stderr) = if spec.join {
             (stdout_path.clone(), stdout.try_clone().map_err(|e| cant_open(&stdout_path, &e))?)
@@ -68,9 +72,9 @@ impl Files {
                 file.set_len(0).map_err(|e| cant_open(path, &e))?;
             }
         }
-        [places.stdin, places.stdout, places.stderr] =
-            [stdin_path, stdout_path, stderr_path].map(|path| path.to_string_lossy().into_owned());
-        Ok(Files { stdin, stdout, stderr })
+        [places.stdout, places.stderr] =
+            [stdout_path, stderr_path].map(|path| path.to_string_lossy().into_owned());
+        Ok(Outputs { stdout, stderr })
     }
 }
 

@@ -7,6 +7,7 @@
 
 use std::collections::VecDeque;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use files::clock::now_ms;
@@ -20,6 +21,7 @@ use rustix::process::Pid;
 
 use super::cgroup::Cgroups;
 use super::dir_watch::DirWatch;
+use super::frozen::View;
 use super::guard::RunLock;
 use super::run::Run;
 use super::scratch::Remover;
@@ -40,6 +42,8 @@ pub(super) struct Shepherd<'a> {
     /// Those of the last run, if they can serve the next.
     pub cgroups: Option<Cgroups>,
     pub write_back: Option<WriteBack>,
+    /// That of a job with frozen directories.
+    pub view: Option<Arc<View>>,
     /// The first run's stage reads this itself, because the user database can hang, and a stage can be killed.
     pub login: Option<Login>,
     /// `None` once no further run will begin.
@@ -63,6 +67,7 @@ impl<'a> Shepherd<'a> {
             is_signalled: false,
             cgroups: None,
             write_back: None,
+            view: None,
             login: None,
             reader: series::is_open(dir)?.then(|| series::queued(dir)),
             queued: VecDeque::new(),
@@ -86,6 +91,7 @@ impl<'a> Shepherd<'a> {
             }
         });
         self.cgroups = None;
+        self.view = None;
         self.close();
         exit
     }
@@ -144,9 +150,12 @@ impl<'a> Shepherd<'a> {
         }
     }
 
-    /// Prepares for a run that is not short: no other follows it, and a thread waits for the loss of its lock.
+    /// Prepares for a run that is not short: no other follows it, and threads wait for the loss of its lock and its view.
     pub fn settle(&mut self, work: &Work) {
         self.close();
+        if let Some(Err(error)) = self.view.as_ref().map(View::keep_confirming) {
+            eprintln!("shepherd: the loss of the frozen view will show only at the run's end: {error}");
+        }
         if let Some(Err(error)) = self.lock.as_mut().map(|lock| lock.settle(work)) {
             eprintln!("shepherd: the loss of the run's lock will not end its processes: {error}");
         }

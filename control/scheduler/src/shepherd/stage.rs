@@ -18,6 +18,8 @@ use crate::spool::{User, Work};
 const ROLE_VARIABLE: &str = "BRICKYARD_STAGE";
 /// Names the run's lock file, if it has a guarded one.
 const LOCK_VARIABLE: &str = "BRICKYARD_RUN_LOCK";
+/// Names the mount namespace of a run with frozen directories.
+const VIEW_VARIABLE: &str = "BRICKYARD_RUN_VIEW";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Role {
@@ -72,6 +74,8 @@ pub(super) struct Stage<'a> {
     pub work: Cow<'a, Work>,
     /// The run's lock file, if it has a guarded one.
     pub lock: Option<PathBuf>,
+    /// The mount namespace of a run with frozen directories.
+    pub view: Option<PathBuf>,
     /// `None` if the stage has to read it.
     pub login: Option<&'a Login>,
 }
@@ -83,7 +87,8 @@ impl Stage<'_> {
         let role = role.map_err(|_| Error::Config("this stage has no role".into()))?;
         let (work, _) = super::read_work(dir)?;
         let lock = std::env::var_os(LOCK_VARIABLE).map(PathBuf::from);
-        Ok(Stage { role, dir, work: Cow::Owned(work), lock, login: None })
+        let view = std::env::var_os(VIEW_VARIABLE).map(PathBuf::from);
+        Ok(Stage { role, dir, work: Cow::Owned(work), lock, view, login: None })
     }
 
     /// Starts its process. Its errors go to `errors`, or else to the run's log.
@@ -95,7 +100,8 @@ impl Stage<'_> {
             }
             ha::inherited::close();
             let work = Cow::Borrowed(&*self.work);
-            super::starter::main(Ok(Stage { work, lock: self.lock.clone(), ..self })).into()
+            super::starter::main(Ok(Stage { work, lock: self.lock.clone(), view: self.view.clone(), ..self }))
+                .into()
         };
         if let Some(pid) = ha::fork::fork(stage).at("start a stage of", dir)? {
             return Ok(pid);
@@ -114,6 +120,7 @@ impl Stage<'_> {
         let mut command = Command::new(Path::new("/proc/self/exe"));
         command.args(args).stdin(Stdio::null()).stdout(Stdio::null()).env(ROLE_VARIABLE, role);
         command.env_remove(LOCK_VARIABLE).envs(self.lock.iter().map(|lock| (LOCK_VARIABLE, lock)));
+        command.env_remove(VIEW_VARIABLE).envs(self.view.iter().map(|view| (VIEW_VARIABLE, view)));
         Ok(command)
     }
 }

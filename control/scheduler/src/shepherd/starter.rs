@@ -20,8 +20,9 @@ use plan::record::failed;
 use queue::submission::{Dialect, UMASK};
 
 use super::environment::{self, DEFAULT_PATH, JobPaths};
+use super::frozen::Entrance;
 use super::mount::MountProbe;
-use super::script::{self, Files};
+use super::script::{self, Outputs};
 use super::stage::{Login, Role, Stage};
 use super::{binding, cgroup, in_vm, login_limits, remote, rlimits, scratch, slurm};
 use crate::spool::{self, Membership, Work};
@@ -90,7 +91,7 @@ pub(super) fn main(stage: files::Result<Stage<'_>>) -> u8 {
 }
 
 fn enter(stage: Stage<'_>, supervisor: &mut Option<File>) -> Result<Infallible, Refusal> {
-    let Stage { role, dir, mut work, lock, login } = stage;
+    let Stage { role, dir, mut work, lock, view, login } = stage;
     let script = (role == Role::Job && work.spec.command.is_none()).then(|| super::script_path(dir));
     let script = script.map(|path| path.read_link().unwrap_or(path));
     // Opened while we still may: the spool's parents needn't be open to the user.
@@ -131,6 +132,8 @@ fn enter(stage: Stage<'_>, supervisor: &mut Option<File>) -> Result<Infallible, 
     }
     rlimits::raise(&limits).map_err(cant_limit)?;
 
+    let cant_enter = |error: std::io::Error| before(format!("can't enter its frozen view: {error}"));
+    let entrance = view.as_deref().map(Entrance::open).transpose().map_err(cant_enter)?;
     let machine = work.grant.machine.as_deref().filter(|_| role == Role::Job);
     let groups = groups.into_iter().chain(chosen).chain(machine.and_then(|_| vm::qemu::kvm_group()));
     users::become_member(&work.person.name, work.person.uid, work.person.gid, groups).map_err(before)?;
@@ -143,23 +146,30 @@ fn enter(stage: Stage<'_>, supervisor: &mut Option<File>) -> Result<Infallible, 
     let mount = MountProbe::now(Path::new(&work.root));
     let limit = || rlimits::set(&limits).map_err(cant_limit);
     let begin = || {
+        // The output files are live even in a frozen directory, where they are by default.
+        let mut outputs = None;
+        if let Some(entrance) = entrance {
+            let has_files = role != Role::Tasks && work.spec.stream.is_none();
+            outputs = has_files.then(|| open_outputs(&work, &mut places, role)).transpose()?;
+            entrance.enter().map_err(cant_enter)?;
+        }
         change_directory(&mut places, role)?;
         if role == Role::Job {
             require_snapshot(&work)?;
         }
         if let Role::Notice(interruption) = role {
             let line = format!("{}\n", interruption.notice(&work));
-            let mut stderr = open_files(&work, &mut places, role)?.stderr;
+            let mut stderr = outputs.map_or_else(|| open_outputs(&work, &mut places, role), Ok)?.stderr;
             stderr
                 .write_all(line.as_bytes())
                 .map_err(|e| before(format!("can't write to {}: {e}", places.stderr)))?;
             std::process::exit(0);
         }
         if let Some(machine) = machine {
-            let files = open_files(&work, &mut places, role)?;
+            let stdin = script::open_input(&work, &mut places, true)?;
+            let files = open_outputs(&work, &mut places, role)?;
             remote::survive_failed_writes();
-            let booting =
-                limit().and_then(|()| in_vm::boot(&work, machine, places, script_file, files.stdin))?;
+            let booting = limit().and_then(|()| in_vm::boot(&work, machine, places, script_file, stdin))?;
             detach(supervisor)?;
             std::process::exit(in_vm::finish(booting, &files.stdout, &files.stderr));
         }
@@ -170,7 +180,7 @@ fn enter(stage: Stage<'_>, supervisor: &mut Option<File>) -> Result<Infallible, 
             }
             _ => batch_command(&work, &mut places, script.as_deref(), script_file)?,
         };
-        redirect(&mut command, &work, &mut places, role)?;
+        redirect(&mut command, &work, &mut places, role, outputs)?;
         if hook.is_none() {
             let exported =
                 slurm::exported(&work).map_err(|e| before(format!("can't run the login shell: {e}")))?;
@@ -186,7 +196,7 @@ fn enter(stage: Stage<'_>, supervisor: &mut Option<File>) -> Result<Infallible, 
 }
 
 /// The group to which the user had changed at the submission. Nothing but this host's user database proves the right to it.
-fn chosen_group(work: &Work) -> Result<Option<u32>, Refusal> {
+pub(super) fn chosen_group(work: &Work) -> Result<Option<u32>, Refusal> {
     let Some(group) = &work.spec.group else { return Ok(None) };
     let spool::User { name, uid, gid, .. } = &work.person;
     let chosen =
@@ -298,21 +308,28 @@ fn batch_command(
     Ok(super::shell::command(&work.spec, program, args))
 }
 
-/// Connects a command to the job's files. An interactive job has none.
-fn redirect(command: &mut Command, work: &Work, places: &mut JobPaths, role: Role) -> Result<(), Refusal> {
+/// Connects a command to the job's files, whose `outputs` may be open already. An interactive job has none.
+fn redirect(
+    command: &mut Command,
+    work: &Work,
+    places: &mut JobPaths,
+    role: Role,
+    outputs: Option<Outputs>,
+) -> Result<(), Refusal> {
     if work.spec.stream.is_some() {
         command.stderr(Stdio::null());
         return Ok(());
     }
-    let files = open_files(work, places, role)?;
-    command.stdout(files.stdout).stderr(files.stderr);
+    let stdin = script::open_input(work, places, role == Role::Job)?;
+    let outputs = outputs.map_or_else(|| open_outputs(work, places, role), Ok)?;
+    command.stdout(outputs.stdout).stderr(outputs.stderr);
     if role == Role::Job {
-        command.stdin(files.stdin);
+        command.stdin(stdin);
     }
     Ok(())
 }
 
-fn open_files(work: &Work, places: &mut JobPaths, role: Role) -> Result<Files, Refusal> {
+fn open_outputs(work: &Work, places: &mut JobPaths, role: Role) -> Result<Outputs, Refusal> {
     // Grid Engine appends to output files. The other two replace them, and a rerun of `qsub` keeps what is there.
     let replaces = work
         .spec
@@ -321,7 +338,7 @@ fn open_files(work: &Work, places: &mut JobPaths, role: Role) -> Result<Files, R
         .is_some_and(|dialect| !matches!(dialect, Dialect::Slurm(slurm) if slurm.append));
     let is_first_stage = role == if work.grant.before.is_empty() { Role::Job } else { Role::Before(0) };
     let is_fresh = work.restarts() == 0 || work.spec.slurm.is_some();
-    Files::open(work, places, replaces && is_first_stage && is_fresh, role == Role::Job)
+    Outputs::open(work, places, replaces && is_first_stage && is_fresh, role == Role::Job)
 }
 
 /// Closes the pipe to the shepherd, which takes that for the start of the job.

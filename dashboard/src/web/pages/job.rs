@@ -202,6 +202,11 @@ pub(in crate::web) fn page(context: &Context, name: JobName, seen: &Seen<JobRepo
         [task] if task.count == 1 => single(context, task, &mut page),
         [first, ..] => array(context, first, report, &mut page),
     }
+    if let Some(files) = report.files.filter(|files| files.count > 0) {
+        page.heading("Files that it has created");
+        page.blocks
+            .push(facts([("Files", Some(files.count.into())), ("Size", Some(bytes(files.bytes).into()))]));
+    }
     earlier_runs(report, &mut page);
     page
 }

@@ -8,6 +8,7 @@ mod copy;
 mod differences;
 mod handover;
 mod held;
+mod job_files;
 mod load;
 mod locks;
 mod lost_chains;

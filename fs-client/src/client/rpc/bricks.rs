@@ -267,6 +267,10 @@ impl Rpc {
             let map = self.map();
             let mut last = format!("the chain of chunk {key} has no serving replica");
             if let Some(chain) = route.chain(&map, key) {
+                if bytes > 0 && super::warming::is_warming() {
+                    let read = request(ChainRef { id: chain.id, epoch: chain.epoch });
+                    Box::pin(self.warm(&map, chain, read, &grants)).await;
+                }
                 let mut members = self.loads.rank(chain.serving().collect());
                 let asked = members.len();
                 let mut damaged = 0;

@@ -29,6 +29,7 @@ mod session;
 mod snapshots;
 mod stack;
 mod throttle;
+mod warming;
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -61,6 +62,7 @@ pub(crate) use snapshots::{
     Ancestor, MAX_PARALLEL_SNAPSHOTS, Origin, RAW_NAME, SnapshotDir, Style, View, is_virtual,
 };
 pub(crate) use stack::{Stack, Validity};
+pub(crate) use warming::warming;
 
 use crate::config::ClientConfig;
 use crate::error::Error;

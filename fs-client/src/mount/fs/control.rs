@@ -9,8 +9,9 @@ use wire::id::Ino;
 use super::Adapter;
 use crate::mount::convert::open_options;
 use crate::mount::kernel::{self, Operation, Reply, Request};
+use crate::mount::lookups::Caller;
 use crate::mount::volume::control::{CACHED_FOR, attr_of, run};
-use crate::mount::volume::{Call, ControlHandle, User};
+use crate::mount::volume::{Call, ControlHandle};
 
 impl Adapter {
     /// A request about the control file of a directory.
@@ -28,7 +29,7 @@ impl Adapter {
                 }
             }
             O::IoCtl { handle, command: kernel::VOLUME_CALL, data, .. } => {
-                self.call_control((dir, handle), request.uid, data, reply);
+                self.call_control((dir, handle), Caller::of(request), data, reply);
             }
             O::IoCtl { .. } => reply.error(Errno::NOTTY),
             O::Read { handle, offset, size, .. } => match self.controls.get(handle) {
@@ -45,7 +46,7 @@ impl Adapter {
         }
     }
 
-    fn call_control(&self, (dir, handle): (Ino, u64), uid: u32, argument: &[u8], reply: Reply) {
+    fn call_control(&self, (dir, handle): (Ino, u64), caller: Caller, argument: &[u8], reply: Reply) {
         let Some(control) = self.controls.get(handle) else { return reply.error(Errno::BADF) };
         let Some(call) = Call::of_argument(argument) else { return reply.error(Errno::NOTTY) };
         // The kernel has checked the way to this directory only.
@@ -57,7 +58,7 @@ impl Adapter {
             return reply.error(Errno::BADF);
         }
         self.spawn(reply, |client, reply| async move {
-            let outcome = Box::pin(run(User { client: &client, uid }, dir, call)).await;
+            let outcome = Box::pin(run(&client, caller, dir, call)).await;
             match wire::codec::encode(&outcome) {
                 Ok(encoded) => {
                     *control.outcome.lock() = encoded.into();

@@ -7,7 +7,9 @@ use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 
 use super::{Adapter, MAX_WRITE_BYTES, after, answer_data, answer_nothing};
-use crate::client::{CachedFile, Change, FallocateMode, File, PendingChange, Position, Reader, SyncMode};
+use crate::client::{
+    CachedFile, Change, FallocateMode, File, PendingChange, Position, Reader, SyncMode, warming,
+};
 use crate::error::Error;
 use crate::mount::convert::errno;
 use crate::mount::kernel::{self, Reply};
@@ -60,6 +62,15 @@ impl Adapter {
                 // The kernel repeats a read-ahead, and most programs repeat any other read.
                 None => reply.error(Errno::INTR),
             }
+        });
+    }
+
+    /// A direct read that brings its blocks into the read caches of the bricks.
+    pub(super) fn warm(&self, handle: u64, offset: u64, size: u32, reply: Reply) {
+        let file = or_bad_handle!(reply, self.files.get(handle));
+        self.spawn(reply, |client, reply| async move {
+            let read = client.read_for(Reader::PastPages, &file, offset, size as usize);
+            answer_data(reply, warming(read).await);
         });
     }
 

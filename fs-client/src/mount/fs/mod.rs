@@ -9,6 +9,7 @@ use tokio::sync::watch;
 use wire::fair::Requester;
 use wire::id::Ino;
 use wire::meta::{Attr, MAX_NAME_BYTES, NewInode};
+use wire::version::JOB_FILES;
 
 use super::changes::{self, WatchHandle};
 use super::convert::{self, errno};
@@ -119,7 +120,7 @@ use xattrs::is_neither;
 
 fn new_inode(request: &Request<'_>, mode: u32, umask: u32) -> NewInode {
     let (mode, umask) = ((mode & 0o7777) as u16, (umask & 0o777) as u16);
-    NewInode { mode, umask, uid: request.uid, gid: request.gid }
+    NewInode { mode, umask, uid: request.uid, gid: request.gid, creator: None.into() }
 }
 
 fn answer_errno(reply: Reply, result: Result<(), Errno>) {
@@ -391,6 +392,13 @@ impl Handler for Adapter {
 }
 
 impl Adapter {
+    /// The attributes of a new regular file, with the job of the calling thread.
+    fn new_file(&self, request: &Request<'_>, mode: u32, umask: u32) -> NewInode {
+        let creator =
+            self.load.tally_of(request).creator().filter(|_| self.client.map().version() >= JOB_FILES);
+        NewInode { creator: creator.into(), ..new_inode(request, mode, umask) }
+    }
+
     fn dispatch(&self, request: &Request<'_>, reply: Reply) {
         use Operation as O;
         let ino = self.ino(request.node);
@@ -433,7 +441,7 @@ impl Adapter {
             }
             O::MkNod { name, mode, rdev, umask } => {
                 let Some(kind) = convert::node_kind(mode) else { return reply.error(Errno::INVAL) };
-                let new = new_inode(request, mode, umask);
+                let new = self.new_file(request, mode, umask);
                 self.spawn_made((ino, name), reply, |client, name| async move {
                     client.mknod(ino, name, new, kind, rdev).await
                 });
@@ -461,13 +469,16 @@ impl Adapter {
             }
             O::Open { flags } => self.open(ino, flags, reply),
             O::Create { name, flags, mode, umask } => {
-                self.create(ino, name, new_inode(request, mode, umask), flags, reply);
+                self.create(ino, name, self.new_file(request, mode, umask), flags, reply);
             }
             O::TmpFile { flags, mode, umask } => {
-                let (new, options) = (new_inode(request, mode, umask), convert::open_options(flags));
+                let (new, options) = (self.new_file(request, mode, umask), convert::open_options(flags));
                 self.spawn_created((flags, false), reply, |client| async move {
                     client.create_unnamed(ino, new, options).await
                 });
+            }
+            O::Read { handle, offset, size, past_pages: true, .. } if self.load.only_warms(request) => {
+                self.warm(handle, offset, size, reply)
             }
             O::Read { handle, offset, size, past_pages, .. } => {
                 self.read(handle, offset, size, past_pages, reply)

@@ -14,7 +14,7 @@ use super::Adapter;
 use super::snapshots::hides_privileges;
 use crate::client::CAPABILITIES;
 use crate::error::Error;
-use crate::mount::attributes::{locks, quotas, rollbacks, settings, trash, version};
+use crate::mount::attributes::{jobs, locks, quotas, rollbacks, settings, trash, version};
 use crate::mount::convert::answer_xattr;
 use crate::mount::kernel::Reply;
 use crate::mount::load::task_to_sync;
@@ -131,6 +131,11 @@ impl Adapter {
                     Err(Error::Deadline { .. }) => reply.error(Errno::AGAIN),
                     outcome => answer_xattr(reply, size, outcome),
                 }
+            });
+        }
+        if let Some(question) = jobs::Question::of(attribute) {
+            return self.spawn(reply, |client, reply| async move {
+                answer_xattr(reply, size, Box::pin(question.answer(&client, ino, uid)).await);
             });
         }
         if is_foreign(attribute) {

@@ -54,6 +54,7 @@ struct Thread {
     classified: Instant,
     /// The guard with the deadline of the thread's job.
     guard: Option<Arc<Guard>>,
+    only_warms: bool,
     queries: kinds::Queries,
 }
 
@@ -145,6 +146,12 @@ impl Load {
         self.with_thread(key, Instant::now(), workload::of, |thread| thread.guard.clone())
     }
 
+    /// Whether a request's thread reads ahead for a job that waits.
+    pub(super) fn only_warms(&self, request: &Request<'_>) -> bool {
+        let key = ThreadKey { number: request.pid, uid: request.uid };
+        self.with_thread(key, Instant::now(), workload::of, |thread| thread.only_warms)
+    }
+
     /// Whether another user or job than that of `own` has a file open. It visits every handle.
     pub(super) fn is_open_for_others(&self, ino: Ino, own: &Tally) -> bool {
         let is_other = |tally: &Tally| tally.consumer.uid != own.consumer.uid || tally.job() != own.job();
@@ -165,18 +172,19 @@ impl Load {
         {
             return work(thread);
         }
-        let Membership { workload, deadline } = classify(key.number).unwrap_or_default();
+        let Membership { workload, deadline, only_warms } = classify(key.number).unwrap_or_default();
         let consumer = Consumer { uid: key.uid, workload };
         let mut threads = shard.lock();
         let known = threads.remove(&key).filter(|thread| thread.tally.consumer == consumer);
         let thread = known.unwrap_or_else(|| {
             let tally = Arc::new(Tally::new(consumer));
             self.tallies.lock().push(tally.clone());
-            Thread { tally, classified: now, guard: None, queries: kinds::Queries::default() }
+            Thread { tally, classified: now, guard: None, only_warms, queries: kinds::Queries::default() }
         });
         work(threads.entry(key).or_insert(Thread {
             classified: now,
             guard: deadline.map(Guard::until),
+            only_warms,
             ..thread
         }))
     }
@@ -255,12 +263,7 @@ mod tests {
 
     /// Counts a flush of a thread that is in `workload` at the time `now`.
     fn flush(load: &Load, key: ThreadKey, now: Instant, workload: Workload) {
-        let tally = load.with_thread(
-            key,
-            now,
-            |_| Some(Membership { workload, deadline: None }),
-            |thread| thread.tally.clone(),
-        );
+        let tally = load.with_thread(key, now, |_| Some(workload.into()), |thread| thread.tally.clone());
         Meter { tally, kind: Kind::Flush, ino: Ino(5), changed: None, started: Instant::now() }
             .finish(Some(0));
     }

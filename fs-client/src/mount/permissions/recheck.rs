@@ -114,8 +114,18 @@ impl Access {
 
 /// Whether the rules of Linux let a caller search a directory. `acl` is the value of its access ACL, or empty.
 pub(in crate::mount) fn may_search(caller: Caller, dir: &Attr, acl: &[u8]) -> bool {
+    may_use(caller, dir, acl, SEARCH)
+}
+
+/// Whether they let the caller both search and list it.
+pub(in crate::mount) fn may_list(caller: Caller, dir: &Attr, acl: &[u8]) -> bool {
+    may_use(caller, dir, acl, READ | SEARCH)
+}
+
+fn may_use(caller: Caller, dir: &Attr, acl: &[u8], rights: u16) -> bool {
     let is_owner = caller.uid == dir.uid;
-    if (is_owner && dir.mode & 0o100 != 0) || (acl.is_empty() && dir.mode & 0o111 == 0o111) {
+    let has_bits = |bits: u16| dir.mode & bits == bits;
+    if (is_owner && has_bits(rights * 0o100)) || (acl.is_empty() && has_bits(rights * 0o111)) {
         return true;
     }
     // A group that `/proc` does not show could have fewer rights than other users.
@@ -123,7 +133,7 @@ pub(in crate::mount) fn may_search(caller: Caller, dir: &Attr, acl: &[u8]) -> bo
         return caller.uid == 0;
     }
     let access = Access::of(caller, dir.clone());
-    access.has(CAP_DAC_OVERRIDE | CAP_DAC_READ_SEARCH) || (!is_owner && access.has_rights(acl, SEARCH))
+    access.has(CAP_DAC_OVERRIDE | CAP_DAC_READ_SEARCH) || (!is_owner && access.has_rights(acl, rights))
 }
 
 fn require(is_permitted: bool) -> Result<(), Error> {

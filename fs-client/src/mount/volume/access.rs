@@ -96,6 +96,7 @@ impl User<'_> {
             | V::Schedule { .. }
             | V::List { .. }
             | V::Diff(_)
+            | V::Unchanged(_)
             | V::Families(_) => self.require_root(),
         }
     }

@@ -15,13 +15,15 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use wire::id::Ino;
 use wire::meta::volume::VolumeRequest;
-use wire::meta::{Attr, Timestamp};
+use wire::meta::{Attr, JobFilesRequest, Timestamp};
+use wire::version::Added;
 
 use super::VolumeError;
 use super::access::User;
 use super::messages::{Answer, Call, Outcome};
-use crate::client::blank_attr;
+use crate::client::{Client, blank_attr};
 use crate::mount::kernel::Reply;
+use crate::mount::lookups::Caller;
 use crate::saved::{Attachments, HandoverError, Span};
 
 /// The node id of a control file is its directory's inode number plus this.
@@ -82,7 +84,8 @@ impl ControlHandle {
     }
 }
 
-pub(in crate::mount) async fn run(user: User<'_>, dir: Ino, call: Call) -> Outcome {
+pub(in crate::mount) async fn run(client: &Client, caller: Caller, dir: Ino, call: Call) -> Outcome {
+    let user = User { client, uid: caller.uid };
     match call {
         // Any directory of a volume lists its snapshots.
         Call::Volume(VolumeRequest::Snapshots { .. }) => {
@@ -92,6 +95,9 @@ pub(in crate::mount) async fn run(user: User<'_>, dir: Ino, call: Call) -> Outco
         Call::Volume(request) => user.request(request).await.map(Answer::Volume),
         Call::Space { from } => super::space::measure(user, dir, from).await,
         Call::Load => super::load::read(user).await,
+        Call::JobFiles(Added((job, after))) => {
+            super::job_files::list(client, caller, JobFilesRequest { job, top: dir, after }).await
+        }
         Call::Paths { snapshot, ino } => {
             user.require_root()?;
             Ok(Answer::Paths(user.client.paths_in_snapshot((dir, snapshot), ino).await?))

@@ -7,9 +7,10 @@ use std::ops::Range;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use wire::id::{Ino, SnapshotId};
-use wire::meta::MAX_NAME_BYTES;
 use wire::meta::load::ClusterLoad;
 use wire::meta::volume::{SavedVersion, VolumeReply, VolumeRequest};
+use wire::meta::{JobFiles, MAX_NAME_BYTES};
+use wire::version::Added;
 
 use super::VolumeError;
 use crate::mount::kernel::VOLUME_CALL_BYTES;
@@ -35,6 +36,8 @@ pub(in crate::mount) enum Call {
     Space { from: SavedVersion },
     /// -> `Load`
     Load,
+    /// The job, and the inode after which the page begins. -> `JobFiles`
+    JobFiles(Added<6, (u64, Ino)>),
 }
 
 /// The reply to a call that has succeeded.
@@ -45,6 +48,7 @@ pub(in crate::mount) enum Answer {
     Ranges(Vec<Range<u64>>),
     Space { frees_bytes: BTreeMap<SnapshotId, u64>, next: Option<SavedVersion> },
     Load(Box<ClusterLoad>),
+    JobFiles(Added<6, JobFiles>),
 }
 
 /// What a program reads from the control file after its call.

@@ -8,10 +8,12 @@
 //! | `access` | which user may make which call |
 //! | `space` | both sides of the call that measures the snapshots |
 //! | `load` | both sides of the call that reads the load of the cluster |
+//! | `job_files` | both sides of the call that lists the files of a job |
 
 mod access;
 pub(super) mod control;
 mod error;
+mod job_files;
 mod load;
 mod messages;
 mod space;
@@ -39,6 +41,7 @@ use wire::version::Added;
 pub(super) use access::{JOB_PREFIX, User};
 pub(super) use control::{ControlHandle, SavedControl, controlled, look_up_control};
 pub use error::{Allowed, VolumeError};
+pub use job_files::job_files;
 pub use load::cluster_load;
 use messages::{Answer, Outcome};
 pub(super) use messages::{CONTROL_NAME, Call, LONG_SNAPSHOTS_NAME, MARKER};

@@ -47,6 +47,7 @@ impl Coherence {
             FsRequest::Deposit(deposit) => self.deposit(session.ok_or(Status::Malformed)?, deposit.0).await,
             FsRequest::Watch { dir, after, max, wait_ms } => self.tree.watch(dir, after, max, wait_ms).await,
             FsRequest::AwaitMoves(after) => self.tree.await_moves(session, after.0).await,
+            FsRequest::JobFiles(_) => self.tree.job_files(request).await,
             FsRequest::EntryOf(dir) => self.tree.entry_of(dir.0).await,
             _ => self.query_with_glimpses(session, &request).await,
         }

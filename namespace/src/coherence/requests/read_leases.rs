@@ -119,6 +119,7 @@ impl Coherence {
             ) | FsRequest::GetInline(_)
                 | FsRequest::AwaitMoves(_)
                 | FsRequest::EntryOf(_)
+                | FsRequest::JobFiles(_)
                 | FsRequest::Deposit(_)
         ) {
             // These show the client's programs no change. A mount follows a move with lookups, which wait.

@@ -269,6 +269,7 @@ pub fn recreate_dir(txn: &mut Txn<'_>, lost: &LostDir, repairs: &mut Repairs) ->
         overwrites: Default::default(),
         quota: Default::default(),
         changes: Default::default(),
+        creator: Default::default(),
         parent: parent.unwrap_or(Ino::ROOT),
         next_cookie: lost.next_cookie.max(FIRST_COOKIE),
         target: Bytes::new(),

@@ -30,6 +30,9 @@ pub fn reclaim(txn: &mut Txn<'_>, ino: Ino) -> TxnResult<()> {
     if inode.kind == FileKind::File {
         txn.delete(keys::file_lease(ino));
     }
+    if let Some(creator) = *inode.creator {
+        txn.delete(keys::job_file(creator.job, ino));
+    }
     locks::drop_inode(txn, ino)?;
     txn.delete(keys::inode(ino));
     txn.delete(keys::legacy_truncation(ino));

@@ -87,13 +87,16 @@ pub fn page(state: &dyn Read, request: &DiffRequest) -> TxnResult<VolumeReply> {
     Ok(VolumeReply::Diff(DiffPage { differences, next }))
 }
 
+/// The snapshots of a volume that can have history. One that is being pruned has history, but no record.
+pub(super) fn with_history(state: &dyn Read, volume: Ino) -> Result<BTreeSet<SnapshotId>, Error> {
+    let recorded = records(state, volume)?.into_iter().map(|stored| stored.info.id);
+    let pruned = deleted(state)?.into_iter().filter(|(_, snapshot)| snapshot.volume == volume);
+    Ok(recorded.chain(pruned.map(|(_, snapshot)| snapshot.id)).collect())
+}
+
 /// The first entries and inodes after the cursor that have changed between the two snapshots.
 fn changed_keys(state: &dyn Read, request: &DiffRequest) -> Result<BTreeSet<Bytes>, Error> {
-    let mut snapshots: BTreeSet<SnapshotId> =
-        records(state, request.volume)?.iter().map(|stored| stored.info.id).collect();
-    // A snapshot that is being pruned has history, but no record.
-    let pruned = deleted(state)?.into_iter().filter(|(_, snapshot)| snapshot.volume == request.volume);
-    snapshots.extend(pruned.map(|(_, snapshot)| snapshot.id));
+    let snapshots = with_history(state, request.volume)?;
     let mut changed = BTreeSet::new();
     for id in snapshots.range(request.from..request.to) {
         let saved = saved_keys(state, *id, &request.cursor, DIFF_RECORDS)?;

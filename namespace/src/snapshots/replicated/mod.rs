@@ -9,6 +9,7 @@ pub mod lifecycle;
 pub mod queries;
 pub mod rollback;
 pub mod schedules;
+mod sharing;
 pub mod space;
 pub mod volumes;
 
@@ -36,6 +37,7 @@ pub fn apply(txn: &mut Txn<'_>, request: &VolumeRequest) -> TxnResult<VolumeRepl
         | VolumeRequest::List { .. }
         | VolumeRequest::Snapshots { .. }
         | VolumeRequest::Diff(_)
+        | VolumeRequest::Unchanged(_)
         | VolumeRequest::Families(_) => Err(Status::Malformed.into()),
     }
 }

@@ -13,7 +13,7 @@ use wire::status::{FsError, Status};
 
 use crate::config::PATHS_BYTES;
 use crate::error::Error;
-use crate::snapshots::replicated::{diff, schedules, space};
+use crate::snapshots::replicated::{diff, schedules, sharing, space};
 use crate::store::jobs::{self, JobKey, Queue};
 use crate::store::layers::holes_of;
 use crate::store::records::{BackLink, InlineRecord, Listed, load};
@@ -82,6 +82,7 @@ pub fn query(state: &dyn Read, request: &VolumeRequest, now: Timestamp) -> TxnRe
             None => Ok(VolumeRejection::NotVolume.into()),
         },
         VolumeRequest::Diff(request) => diff::page(state, request),
+        VolumeRequest::Unchanged(request) => sharing::find(state, &request.0, now),
         VolumeRequest::Families(request) => space::page(state, &request.0),
         _ => Err(Status::Malformed.into()),
     }

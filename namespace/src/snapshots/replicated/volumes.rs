@@ -20,6 +20,7 @@ use wire::meta::Name;
 use wire::meta::volume::{MAX_VOLUMES, SNAPSHOTS_NAME, VolumeRejection, VolumeReply};
 use wire::status::Status;
 
+use crate::config::CLUSTER_DIR;
 use crate::config::VOLUME_CHECK_LINKS;
 use crate::snapshots::replicated::queries::{describe, path_of};
 use crate::store::records::BackLink;
@@ -30,9 +31,6 @@ use crate::tree::replicated::subtree::Subtree;
 use crate::tree::replicated::trash;
 use crate::tree::replicated::volumes::{Finder, dissolve};
 use crate::txn::{Txn, TxnResult};
-
-/// The directory in the root through which the cluster's daemons coordinate. A pause there would stall them.
-const CLUSTER_DIR: &[u8] = b".cluster";
 
 /// Makes a directory a volume, or continues to check one that is not ready.
 pub fn create(txn: &mut Txn<'_>, root: Ino) -> TxnResult<VolumeReply> {

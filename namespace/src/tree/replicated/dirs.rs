@@ -151,11 +151,15 @@ pub fn new_inode(
         overwrites: Default::default(),
         quota: dir.quota,
         changes: Default::default(),
+        creator: new.creator.filter(|_| kind == FileKind::File).into(),
         parent,
         next_cookie: FIRST_COOKIE,
         target: Bytes::new(),
     };
     finish(&mut inode);
+    if let Some(creator) = *inode.creator {
+        txn.put(keys::job_file(creator.job, ino), &())?;
+    }
     acl::store_inherited(txn, ino, &mut inode, acls)?;
     Ok((ino, inode))
 }

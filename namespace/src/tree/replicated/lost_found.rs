@@ -46,7 +46,7 @@ fn make_in(txn: &mut Txn<'_>, top: Ino) -> TxnResult<Option<Ino>> {
     if txn.entry(top, &name)?.is_some() {
         return Ok(None);
     }
-    let new = NewInode { mode: 0o700, umask: 0, uid: 0, gid: 0 };
+    let new = NewInode { mode: 0o700, umask: 0, uid: 0, gid: 0, creator: None.into() };
     let (ino, _) = dirs::make(txn, top, &name, &new, FileKind::Directory, |_| {})?;
     Ok(Some(ino))
 }

@@ -67,6 +67,7 @@ pub(crate) fn create(
         overwrites: Default::default(),
         quota: Default::default(),
         changes: Default::default(),
+        creator: Default::default(),
         parent: Ino::ROOT,
         next_cookie: FIRST_COOKIE,
         target: Bytes::new(),

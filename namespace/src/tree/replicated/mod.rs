@@ -11,6 +11,7 @@ pub mod hidden;
 pub mod history;
 pub mod inline_data;
 pub mod inode_numbers;
+pub mod job_files;
 pub mod journal;
 pub mod layers;
 pub mod lost_found;

@@ -10,16 +10,17 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use wire::id::{DirCookie, Ino};
 use wire::meta::{
-    DirEntry, FLAGS_XATTR, FileKind, FsReply, FsRequest, List, MAX_DIR_ENTRIES, MAX_QUOTAS, Name, Page,
-    PageStart, Place, QuotaOf,
+    Creator, DirEntry, FLAGS_XATTR, FileKind, FsReply, FsRequest, JOB_XATTR, List, MAX_DIR_ENTRIES,
+    MAX_QUOTAS, Name, Page, PageStart, Place, QuotaOf,
 };
 use wire::status::{FsError, Status};
+use wire::version::Added;
 
 use crate::error::Error;
 use crate::store::records::{BackLink, Entry, Inode, Listed, decode};
 use crate::store::{Read, keys};
 use crate::tree::replicated::xattrs::check_name;
-use crate::tree::replicated::{inline_data, trash, usage};
+use crate::tree::replicated::{inline_data, job_files, trash, usage};
 use crate::txn::{TxnResult, load};
 
 /// The most directories in a path.
@@ -45,6 +46,7 @@ pub fn query(state: &dyn Read, request: &FsRequest) -> TxnResult<FsReply> {
         FsRequest::ListQuotas => list_quotas(state),
         FsRequest::ReadInline { ino } => inline_data::get(state, *ino),
         FsRequest::ListTrashes { of } => trash::list(state, *of),
+        FsRequest::JobFiles(request) => Ok(FsReply::JobFiles(Added(job_files::page(state, request.0)?))),
         _ => Err(Status::Malformed.into()),
     }
 }
@@ -153,11 +155,11 @@ pub fn path(
     let mut below: Vec<(Ino, Vec<u8>)> = Vec::new();
     let mut at = ino;
     let mut found = loop {
-        if at == Ino::ROOT {
-            break Some(Vec::new());
-        }
         if let Some(known) = dirs.get(&at) {
             break known.clone();
+        }
+        if at == Ino::ROOT {
+            break Some(Vec::new());
         }
         let Some(link) = load::<BackLink>(state, &keys::back_link(at))? else { break None };
         let listed = load::<Listed>(state, &keys::listed(link.parent, link.cookie))?;
@@ -183,6 +185,10 @@ pub fn path(
 
 fn get_xattr(state: &dyn Read, ino: Ino, name: &[u8]) -> TxnResult<FsReply> {
     check_name(name)?;
+    if name == JOB_XATTR {
+        let Creator { job, task } = inode(state, ino)?.creator.ok_or(FsError::NoAttribute)?;
+        return Ok(FsReply::Value(format!("{job}.{task}").into()));
+    }
     match load::<Bytes>(state, &keys::xattr(ino, name))? {
         Some(value) => Ok(FsReply::Value(value)),
         None => {

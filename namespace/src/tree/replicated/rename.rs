@@ -53,7 +53,7 @@ pub fn rename(
     }
     let leaves_whiteout = matches!(mode, RenameMode::Whiteout | RenameMode::NoReplaceWhiteout);
     if leaves_whiteout && txn.entry(from.0, from.1)?.is_none() {
-        let new = NewInode { mode: 0, umask: 0, uid: 0, gid: 0 };
+        let new = NewInode { mode: 0, umask: 0, uid: 0, gid: 0, creator: None.into() };
         dirs::make(txn, from.0, from.1, &new, FileKind::CharDevice, |_| {})?;
     }
     Ok(FsReply::Done)

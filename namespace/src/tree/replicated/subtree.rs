@@ -22,6 +22,13 @@ impl<'a> Subtree<'a> {
         Self { state, dirs: HashMap::from([(top, true)]) }
     }
 
+    /// Leaves out the entries of some directories, and all below them.
+    #[must_use]
+    pub fn without(mut self, dirs: &[Ino]) -> Self {
+        self.dirs.extend(dirs.iter().map(|dir| (*dir, false)));
+        self
+    }
+
     /// Those of `inodes` that have an entry in a directory of the subtree.
     ///
     /// # Errors

@@ -34,6 +34,17 @@ impl Tree {
             .await
     }
 
+    /// A page of the files that a job has created.
+    pub(crate) async fn job_files(&self, request: FsRequest) -> Result<FsReply, Status> {
+        self.ctx.log.read_lease().await?;
+        self.ctx.metrics.read();
+        self.ctx
+            .read_blocking(move |ctx| {
+                Ok(ctx.to_status(ctx.db.with_snapshot(|moment| query(moment, &request))))
+            })
+            .await?
+    }
+
     /// The attributes of an inode.
     pub(crate) fn get_attr(&self, ino: Ino) -> Result<FsReply, Status> {
         self.ctx.to_status(query(&*self.ctx.db, &FsRequest::GetAttr { ino }))

@@ -419,7 +419,7 @@ async fn a_new_term_ends_the_old_grants() -> Result<()> {
 
     let trusted =
         Client::connect(ClientConfig::new(NodeId([3; 16]), vec![at]), net(Role::Client, 3)?).await?;
-    let new = NewInode { mode: 0o755, umask: 0, uid: 0, gid: 0 };
+    let new = NewInode { mode: 0o755, umask: 0, uid: 0, gid: 0, creator: None.into() };
     let own = trusted.mkdir(Ino::ROOT, Name::new(b"own".to_vec())?, new).await?.ino;
     let outside = trusted.create_path(b"/outside", 0o644, OpenOptions::read_write()).await?;
     write_and_read(&trusted, &outside, 1).await?;

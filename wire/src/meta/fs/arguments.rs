@@ -2,7 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::meta::{SetTime, Timestamp};
+use crate::meta::{Creator, SetTime, Timestamp};
+use crate::version::Since;
 
 /// The access mode of an open file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -53,6 +54,8 @@ pub struct NewInode {
     pub uid: u32,
     /// The creator's group. A set-group-id parent directory overrides it.
     pub gid: u32,
+    /// The job that creates it. Only a regular file records that.
+    pub creator: Since<6, Option<Creator>>,
 }
 
 /// The changes of a `setattr`. `None` leaves an attribute unchanged. `ctime` always becomes the current time.

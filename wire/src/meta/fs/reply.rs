@@ -179,6 +179,8 @@ pub enum FsReply {
     Moves(Added<5, Moves>),
     /// The place of a directory.
     Place(Added<5, Place>),
+    /// A page of a job's files.
+    JobFiles(Added<6, crate::meta::JobFiles>),
 }
 
 impl From<VolumeReply> for FsReply {

@@ -424,6 +424,8 @@ pub enum FsRequest {
     ReturnLocks(Added<6, crate::meta::ReturnedLocks>),
     /// -> `Done`, or `Superseded` if the client has to flush the steps instead
     Deposit(Added<6, crate::meta::Deposit>),
+    /// Lists the files that a job has created, regardless of their permissions. It recalls no delegation. -> `JobFiles`
+    JobFiles(Added<6, crate::meta::JobFilesRequest>),
 }
 
 impl FsRequest {
@@ -506,6 +508,7 @@ impl FsRequest {
             | ReportOverload(_)
             | AwaitMoves(_)
             | EntryOf(_)
+            | JobFiles(_)
             | Deposit(_)
             | TakeAppendLease { .. }
             | ReleaseAppendLease { .. } => false,

@@ -21,7 +21,7 @@ use crate::version::Since;
 
 pub use diff::{DiffPage, DiffRequest, Difference, EntryChange, InodeChange};
 pub use read::{SnapshotQuery, SnapshotRead};
-pub use request::{NewSnapshot, VolumeRejection, VolumeReply, VolumeRequest};
+pub use request::{NewSnapshot, Unchanged, VolumeRejection, VolumeReply, VolumeRequest};
 pub use schedule::{Period, Schedule, ScheduleError};
 pub use space::{Descent, Families, FamiliesRequest, FamilyLayer, Returning, SavedVersion, Shown};
 
@@ -37,6 +37,11 @@ pub const UNDO_PREFIX: &str = "in-use:undo:";
 /// A rollback gives an entry a name with this beginning before it puts the entry in place. The number of its own snapshot
 /// follows. While that snapshot has a hold of [`UNDO_PREFIX`], a command on such an entry may exceed the quotas.
 pub const ROLLBACK_PREFIX: &str = ".brickyard-rollback-";
+/// The name of a snapshot with the frozen directories of jobs begins with this.
+pub const FROZEN_PREFIX: &str = "job-frozen-";
+/// For how long further jobs can [share](Unchanged) such a snapshot. The scheduler's master deletes none that is younger than
+/// twice this time.
+pub const SHARED_FOR: Duration = Duration::from_secs(5);
 /// The most volumes of a cluster.
 pub const MAX_VOLUMES: usize = 4096;
 /// The most snapshots of a volume: those that its schedule keeps, and those that users take.

@@ -80,6 +80,20 @@ pub enum VolumeRequest {
     Families(Added<5, FamiliesRequest>),
     /// Sets [`VolumeInfo::is_name_free`] of the volume with this root. -> `Done`
     FreeName(Added<6, (Ino, bool)>),
+    /// Finds a snapshot that a further job can share. -> `Snapshot`
+    Unchanged(Added<6, Unchanged>),
+}
+
+/// Asks for a user's newest snapshot of [frozen directories](super::FROZEN_PREFIX), if that is younger than
+/// [`SHARED_FOR`](super::SHARED_FOR) and shows a directory as it is now.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Unchanged {
+    /// The user.
+    pub uid: u32,
+    /// The directory.
+    pub dir: Ino,
+    /// The directories below it whose changes do not count.
+    pub except: Vec<Ino>,
 }
 
 impl VolumeRequest {
@@ -92,6 +106,7 @@ impl VolumeRequest {
                 | Self::Snapshots { .. }
                 | Self::Diff(_)
                 | Self::Families(_)
+                | Self::Unchanged(_)
         )
     }
 
@@ -110,6 +125,7 @@ impl VolumeRequest {
             Self::Diff(diff) => Some(diff.volume),
             Self::Families(request) => Some(request.0.volume),
             Self::FreeName(Added((volume, _))) => Some(*volume),
+            Self::Unchanged(request) => Some(request.0.dir),
             Self::List { .. } => None,
         }
     }

@@ -16,7 +16,7 @@ const SLURM: &str = "\
 [--gres=gpu]; --gres=gpu [--cpus-per-gpu=2]; --gres=gpu [--mem-per-gpu=2]; --gres=gpu [--ntasks-per-gpu=2]
 --gres=gpu [--gres-flags=enforce-binding]; --sockets-per-node=2 [--gpus-per-socket=2]; [--nodefile=DIR/hosts]
 -d afterok:1 [--kill-on-invalid-dep=yes]; [--mail-type=END]; [--mail-user=ann]; [--open-mode=append]; [--export=A=1]
--N2 [--no-kill]; --no-requeue [--requeue]; -N1-2 [--use-min-nodes]; -n2 [--overcommit]";
+-N2 [--no-kill]; --no-requeue [--requeue]; -N1-2 [--use-min-nodes]; -n2 [--overcommit]; [--retain=1d]";
 
 const GRID_ENGINE: &str = "\
 [-N x]; [-cwd]; [-wd /x]; [-o x]; [-e x]; [-i x]; [-j y]; [-S /x]; [-v A=1]; [-V]; [-notify]; [-snapshot]; [-b y]; [-shell n]
@@ -24,7 +24,8 @@ const GRID_ENGINE: &str = "\
 [-tc 1]; [-t 1-2]; [-binding env linear:1]; [-ar x]; [-js 1]; [-hold_jid 1]; -t 1-2 [-hold_jid_ad 1]; [-a 209901011200]
 [-r y]; [-ckpt x]; -ckpt x [-c 60]; [-m e]; [-M ann]; [-ac A=1]; -ac A=1 [-sc B=1]; -ac A=1 [-dc A]; [-w e]; [-h]; [-u ann]
 [-help]; [--help]; -N x [-clear]; [-@ DIR/options]; [-terse]; [-C x]; [-sync y]; [-now y]; [-verify]; [-pty y]; [-noshell]
-[-inherit]; [-nostdin]; [-verbose]; [-dl 01011200]; [-jsv x]; [-ot 1]; [-display x]";
+[-inherit]; [-nostdin]; [-verbose]; [-dl 01011200]; [-jsv x]; [-ot 1]; [-display x]
+[-freeze x]; [-freeze_except x]; [-freeze_from 1]; [-retain 1d]; [-warm x]";
 
 const PBS: &str = "\
 [-V]; [-h]; [-n]; [-N x]; [-o x]; [-e x]; [-j oe]; [-d /x]; [-w /x]; [-S /x]; [-v A=1]; [-q x]; [-A x]; [-P x]; [-p -1]; [-r n]
@@ -111,7 +112,7 @@ impl Audit {
             o.verbose,
         ];
         let choices = [o.shell, o.binary, o.sync, o.now, o.terminal];
-        let texts = (&o.prefix, &o.clusters, &o.hold_changes, &o.users, &o.warnings);
+        let texts = (&o.prefix, &o.clusters, &o.hold_changes, &o.users, &o.warnings, &o.data);
         format!("{:?} {switches:?} {choices:?} {texts:?} {:?}", self.spec(o), o.validation)
     }
 

@@ -220,13 +220,17 @@ impl Parser {
             }
             ("-u", Tool::Alter) => o.users.extend(list(&value_of(option, words)?)),
             (
-                "-t" | "-b" | "-shell" | "-C" | "-V" | "-sync" | "-now" | "-verify" | "-snapshot",
+                "-t" | "-b" | "-shell" | "-C" | "-V" | "-sync" | "-now" | "-verify" | "-snapshot" | "-freeze"
+                | "-freeze_except" | "-freeze_from" | "-retain" | "-warm",
                 Tool::Alter,
             ) => {
                 return Err(format!("option {option} cannot be changed after the submission"));
             }
             ("-h", _) => o.hold = true,
             ("-snapshot", _) => o.snapshot = true,
+            ("-freeze" | "-freeze_except" | "-freeze_from" | "-retain" | "-warm", _) => {
+                o.data.set(option, &value_of(option, words)?)?
+            }
             ("-V", _) => o.all_variables = true,
             ("-b", _) => o.binary = Some(yes_no(option, &value_of(option, words)?)?),
             ("-shell", _) => o.shell = Some(yes_no(option, &value_of(option, words)?)?),

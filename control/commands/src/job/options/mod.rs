@@ -6,6 +6,7 @@
 //! An option is honoured, or refused by name. One that cannot change the job's result gives a warning
 //! (`every_option_has_an_effect_a_warning_or_a_refusal`).
 
+pub(crate) mod data;
 pub(crate) mod dependency;
 pub(crate) mod directives;
 pub(crate) mod getopt;
@@ -174,6 +175,7 @@ pub(crate) struct Options {
     pub rerun: Option<bool>,
     pub notify: Option<bool>,
     pub snapshot: bool,
+    pub data: data::Data,
     pub checkpoint: Option<String>,
     /// `-c`: whether the job is moved, and the interval if it is not the environment's.
     pub occasions: Option<(bool, Option<u64>)>,
@@ -227,6 +229,7 @@ impl Options {
         each!(add: variables hard soft after after_arrays context users warnings conflicts lines components);
         each!(or: all_variables snapshot hold singleton terse verify inherit no_stdin verbose help clear excludes_other_users);
         self.hold_changes += &later.hold_changes;
+        self.data.merge(later.data);
     }
 
     /// Whether the dependencies can be resolved only with the queue at hand.

@@ -110,7 +110,8 @@ pub(crate) fn main(args: Vec<OsString>) -> ExitCode {
 }
 
 fn srun(args: Vec<OsString>) -> Result<(), Failure> {
-    let mut all = members::parse(text_args(args)?).map_err(|text| Failure { text, code: USAGE_ERROR })?;
+    let typed = text_args(args)?;
+    let mut all = members::parse(typed.clone()).map_err(|text| Failure { text, code: USAGE_ERROR })?;
     if let Some(text) =
         all[0].given.iter().map(|(name, value)| (*name, value.as_str())).find_map(about_itself)
     {
@@ -127,7 +128,7 @@ fn srun(args: Vec<OsString>) -> Result<(), Failure> {
     signals::survive_large_files()?;
     let status = match take(&mut all[0].given, "jobid").or_else(job::id_in_environment) {
         Some(id) => in_job(&id, all)?,
-        None => in_new_job(all)?,
+        None => in_new_job(all, &typed)?,
     };
     if status == 0 { Ok(()) } else { Err(Failure::silent(status)) }
 }
@@ -177,7 +178,7 @@ fn in_job(id: &str, all: Vec<Written>) -> Result<u8, Failure> {
     Ok(run_step(&members, None, None)?.worst.status())
 }
 
-fn in_new_job(mut written: Vec<Written>) -> Result<u8, Failure> {
+fn in_new_job(mut written: Vec<Written>, typed: &[String]) -> Result<u8, Failure> {
     written[0].given.splice(0..0, submit::from_environment("SLURM"));
     submit::show_options("srun", &written[0].given);
     let all = written
@@ -190,6 +191,7 @@ fn in_new_job(mut written: Vec<Written>) -> Result<u8, Failure> {
         voice: args.voice,
         name: args.program(),
         words: &args.words,
+        typed,
         given: &given,
         patience: args.patience,
     };

@@ -8,7 +8,7 @@ const INHERITED: [&str; 9] =
     ["account", "distribution", "job-name", "mem", "mem-per-cpu", "partition", "qos", "reservation", "time"];
 
 /// These hold for the whole job, whichever component has them.
-const OF_WHOLE_JOB: [&str; 26] = [
+const OF_WHOLE_JOB: [&str; 31] = [
     "account",
     "array",
     "begin",
@@ -17,6 +17,9 @@ const OF_WHOLE_JOB: [&str; 26] = [
     "dependency",
     "error",
     "export",
+    "freeze",
+    "freeze-except",
+    "freeze-from",
     "get-user-env",
     "hold",
     "input",
@@ -31,8 +34,10 @@ const OF_WHOLE_JOB: [&str; 26] = [
     "qos",
     "requeue",
     "reservation",
+    "retain",
     "signal",
     "wait",
+    "warm",
     "wckey",
     "workdir",
 ];

@@ -390,7 +390,7 @@ mod tests {
             trees.add_root(attr, HashMap::new());
         }
         let when = |step: u64| (Timestamp { secs: 1, nanos: 0 }, step);
-        let new = NewInode { mode: 0o644, umask: 0, uid: 0, gid: 0 };
+        let new = NewInode { mode: 0o644, umask: 0, uid: 0, gid: 0, creator: None.into() };
         let (a, b) = (Name::new(&b"a"[..]).unwrap(), Name::new(&b"b"[..]).unwrap());
         let made = trees.make((dir, &a), (file, FileKind::File), &new, 0, when(1)).unwrap().unwrap();
         assert_eq!(trees.link(file, (other, &b), when(2)), None);

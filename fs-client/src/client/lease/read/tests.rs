@@ -147,7 +147,7 @@ async fn names_are_known_on_after_a_change_from_here() {
         };
         leases.ask(request).unwrap().answered(request, Some(&reply), &leased.to_payload());
     };
-    let new = || NewInode { mode: 0o644, umask: 0, uid: 0, gid: 0 };
+    let new = || NewInode { mode: 0o644, umask: 0, uid: 0, gid: 0, creator: None.into() };
     let make = |text: &str| FsRequest::Mknod {
         parent: DIR,
         name: named(text),

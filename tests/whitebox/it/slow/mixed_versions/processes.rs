@@ -134,7 +134,7 @@ impl Cluster {
         self.admin.call(MetaRequest::Cluster(ClusterRequest::AddBricks(bricks))).await?;
         self.await_healthy().await?;
         let client = self.connect(0, OLD).await?.running;
-        let new = NewInode { mode: 0o777, umask: 0, uid: 0, gid: 0 };
+        let new = NewInode { mode: 0o777, umask: 0, uid: 0, gid: 0, creator: None.into() };
         self.shared = client.mkdir(Ino::ROOT, Name::new(SHARED.as_bytes().to_vec())?, new).await?.ino;
         client.shutdown().await?;
         for mount in 0..COUNT {

@@ -56,6 +56,12 @@ impl Sheet {
         self.some("checkpoint_object", request.checkpoint.as_ref().map(|ckpt| &ckpt.name));
         self.some("cwd", spec.and_then(|spec| spec.cwd.as_ref()));
         self.some("snapshot", spec.and_then(|spec| spec.snapshot.as_ref()).map(|snapshot| &snapshot.path));
+        if let Some(frozen) = spec.and_then(|spec| spec.frozen.as_ref()) {
+            self.list("freeze", frozen.dirs.iter().map(|dir| dir.live().display().to_string()));
+            self.list("freeze_except", frozen.except.iter().map(|dir| dir.live().display().to_string()));
+            self.some("freeze_snapshot", Some(&frozen.snapshot));
+        }
+        self.list("warm", spec.iter().flat_map(|spec| &spec.warm));
         self.paths("stderr_path_list", ":NONE:", spec.and_then(|spec| spec.stderr.as_ref()));
         self.some("reserve", notes.reserve.then_some("y"));
         self.some("merge", spec.and_then(|spec| spec.join.then_some("y")));

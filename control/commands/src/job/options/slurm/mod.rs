@@ -21,7 +21,7 @@ use queue::submission::{Dialect, Slurm};
 
 use super::getopt::{self, Given, Mistake, Takes};
 use super::values::{filled, foreign_tasks, mail_addresses, number, variables};
-use super::{ContextEdit, Options, ResourceRequest, Translator, dependency};
+use super::{ContextEdit, Options, ResourceRequest, Translator, data, dependency};
 use shape::Shape;
 use values::TASK_SUFFIX;
 
@@ -180,6 +180,7 @@ impl SlurmScript {
             "reservation" => o.reservation = Some(Some(value)),
             "clusters" | "cluster" => o.clusters = Some(value),
             "priority" => return Err(format!("{}: --nice changes the order of jobs", wrong())),
+            _ if data::NAMES.contains(&name) => o.data.set(&option, &value)?,
             _ if WITHOUT_EFFECT.contains(&name) || HINTS.contains(&name) => {
                 o.warnings.push(format!("{option} has no effect"))
             }
@@ -346,7 +347,8 @@ pub(crate) fn for_job(given: &[Given], name: &str) -> Result<Options, Refused> {
     for (index, (option, value)) in given.iter().enumerate() {
         let is_same =
             |(later, _): &Given| later == option || (MEMORY.contains(later) && MEMORY.contains(option));
-        if given[index + 1..].iter().any(is_same) || (value.is_empty() && takes_value(option)) {
+        let is_void = given[index + 1..].iter().any(is_same) || (value.is_empty() && takes_value(option));
+        if is_void && !data::NAMES.contains(option) {
             continue;
         }
         script

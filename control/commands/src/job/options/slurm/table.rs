@@ -106,4 +106,9 @@ pub(crate) const OPTIONS: &[Known] = &[
     ("spread-job", None, Takes::Nothing),
     ("delay-boot", None, Takes::Value),
     ("power", None, Takes::Value),
+    ("freeze", None, Takes::Value),
+    ("freeze-except", None, Takes::Value),
+    ("freeze-from", None, Takes::Value),
+    ("retain", None, Takes::Value),
+    ("warm", None, Takes::Value),
 ];
