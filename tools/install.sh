@@ -58,6 +58,27 @@ need_python() { # NAME FILE
   cp "$2" "$tools/$1/requirements.txt"
 }
 
+# Links a prebuilt program as $tools/bin/NAME: the newest one of conda-forge, or without micromamba the one on PATH.
+need_conda() { # NAME OLDEST_VERSION
+  local link=$tools/bin/$1 program=$tools/conda/$1/bin/$1
+  is_at_least "$link" "$2" && return
+  if command -v micromamba >/dev/null; then
+    say "installing $1 (once)" >&2
+    rm -rf "$tools/conda/$1"
+    micromamba create --quiet --yes --root-prefix "$tools/conda/root" --prefix "$tools/conda/$1" \
+      --override-channels --channel conda-forge "$1>=$2" >&2 || die "could not install $1 from conda-forge"
+  else
+    program=$(command -v "$1") && is_at_least "$program" "$2" ||
+      die "this needs $1 $2 or newer. Put it on PATH, or install micromamba, and run ./dev again."
+  fi
+  mkdir -p "$tools/bin"
+  ln -sf "$program" "$link"
+}
+
+is_at_least() { # PROGRAM VERSION
+  [ -x "$1" ] && { echo "$2"; "$1" --version | sed 's/.* v\?//'; } | sort --check=quiet --version-sort
+}
+
 # A public test suite. It is built in a temporary directory, so that it does not wait for the workspace's build.
 need_suite() { # NAME VERSION [ARGS for cargo install]
   [ -x "$tools/bin/$1" ] && return

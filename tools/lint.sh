@@ -43,6 +43,7 @@ lint() {
     dist/{stage,check-symbols,rpm/build} dist/debian/{build,postinst,prerm,postrm} dist/systemd/brickyard-generator tests/package/* tests/clients/with_torchx.sh .cargo/rustc-wrapper \
     tests/schedulers/{brickyard,grid-engine,sandbox,site,slurm,unpack,tables/*/prelude.sh,tables/*/*/*.sh}
   lint_dashboard
+  docs
   cargo clippy --locked --workspace --all-targets -- -D warnings
   # The tests turn on features that a release lacks.
   cargo check --locked -p brickyard -p brickyard-drmaa
