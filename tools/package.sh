@@ -7,12 +7,13 @@ package() { # [--test]
     --test) need_root ;;
     *) die "usage: ./dev package [--test]" ;;
   esac
+  render_book
   build_release
   cargo build --locked --release -p brickyard-drmaa
   need_packages dpkg-shlibdeps:dpkg-dev rpmbuild:rpm
   local package rpm
-  package=$(dist/debian/build "$binary" "$cache/packages")
-  rpm=$(dist/rpm/build "$binary" "$cache/packages")
+  package=$(dist/debian/build "$binary" "$cache/packages" "$book")
+  rpm=$(dist/rpm/build "$binary" "$cache/packages" "$book")
   if [ $# -gt 0 ]; then
     need_packages_without_services lintian:lintian
     need_debian_root

@@ -5,7 +5,8 @@ Name: brickyard
 Version: %{release_version}
 Release: 1
 Summary: Replicated cluster filesystem with a batch scheduler
-License: MIT OR Apache-2.0
+# The licences after the first two are those of the scripts and icons in the rendered manual.
+License: (MIT OR Apache-2.0) AND MIT AND MPL-2.0 AND BSD-3-Clause AND CC-BY-4.0
 # The package's libdrmaa.so is off the linker's path.
 AutoProv: no
 Requires: e2fsprogs, util-linux
