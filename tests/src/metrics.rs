@@ -2,6 +2,7 @@
 
 use anyhow::{Context, Result};
 
+use crate::HostCluster;
 use crate::netns::Host;
 
 /// The mount option that serves the counters on the loopback of the mount's host.
@@ -22,4 +23,16 @@ pub fn of_mount(host: &Host, name: &str) -> Result<u64> {
     let prefix = format!("brickyard_mount_{name}_total ");
     let value = page.lines().find_map(|line| line.strip_prefix(&prefix));
     Ok(value.with_context(|| format!("no counter {name} in:\n{page}"))?.trim().parse()?)
+}
+
+/// The sum of a counter over all bricks of a cluster.
+pub fn of_bricks(cluster: &HostCluster, name: &str) -> Result<u64> {
+    let prefix = format!("brickyard_brick_{name}_total{{");
+    let mut sum = 0;
+    for brick in &cluster.bricks {
+        let page = page(brick.host())?;
+        let value = page.lines().find_map(|line| line.strip_prefix(&prefix)?.split(' ').next_back());
+        sum += value.with_context(|| format!("no counter {name} in:\n{page}"))?.parse::<u64>()?;
+    }
+    Ok(sum)
 }

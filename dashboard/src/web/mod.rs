@@ -5,6 +5,7 @@ mod assets;
 mod cache;
 mod export;
 mod lookups;
+mod manual;
 mod page;
 mod pages;
 mod series;
@@ -85,6 +86,7 @@ pub fn router(
         .route("/series", get(series::serve))
         .route("/metrics", get(export::serve))
         .route("/assets/{name}", get(assets::serve))
+        .merge(manual::routes(manual::DIR.as_ref()))
         .fallback(plain(|_| Page::missing("There is no such page.")))
         .layer(middleware::from_fn_with_state(site.clone(), access::guard))
         .layer(middleware::map_response(protect))
@@ -97,7 +99,7 @@ async fn protect(mut response: Response) -> Response {
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (header::CACHE_CONTROL, "no-store"),
     ] {
-        response.headers_mut().insert(name, HeaderValue::from_static(value));
+        response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
     }
     response
 }

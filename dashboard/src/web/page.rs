@@ -11,7 +11,7 @@ pub(super) const RANGES: [(&str, u64); 6] = [
     ("month", 31 * 86_400),
     ("year", 365 * 86_400),
 ];
-const NAVIGATION: [(&str, &str); 10] = [
+const NAVIGATION: [(&str, &str); 11] = [
     ("Cluster", "/"),
     ("Hosts", "/hosts"),
     ("Jobs", "/jobs"),
@@ -22,6 +22,7 @@ const NAVIGATION: [(&str, &str); 10] = [
     ("VMs", "/vms"),
     ("Images", "/images"),
     ("Alerts", "/alerts"),
+    ("Manual", "/manual/"),
 ];
 
 /// A path with a query. Pairs with an empty value are left out.
@@ -96,6 +97,8 @@ pub(super) struct Card {
     pub severity: &'static str,
     pub messages: Vec<Text>,
     pub remedies: Vec<health::Remedy>,
+    /// The address of its page in the manual.
+    pub manual: String,
 }
 
 /// One input of a form.
@@ -200,7 +203,7 @@ impl Page {
         });
     }
 
-    fn navigation(&self) -> [(&'static str, &'static str); 10] {
+    fn navigation(&self) -> [(&'static str, &'static str); 11] {
         NAVIGATION
     }
 

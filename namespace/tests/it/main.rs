@@ -15,6 +15,7 @@ mod growth;
 mod harness;
 mod heap;
 mod inline_data;
+mod job_files;
 mod journal;
 mod listing;
 mod locks;

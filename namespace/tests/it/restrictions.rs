@@ -235,6 +235,21 @@ fn client_without_root_creates_nothing_owned_by_root() {
 }
 
 #[test]
+fn restricted_client_names_no_job() {
+    let mut world = World::new();
+    let tmp = world.roots_dir("tmp", 0o1777);
+    let node = |creator: Option<Creator>| FsRequest::Mknod {
+        parent: tmp,
+        name: name("new"),
+        new: NewInode { mode: 0o644, umask: 0, uid: 7, gid: 7, creator: creator.into() },
+        kind: FileKind::File,
+        rdev: 0,
+    };
+    let mut request = node(Some(Creator { job: 1, task: 1 }));
+    assert_eq!((world.admit(NO_ROOT, &mut request), request), (Ok(()), node(None)));
+}
+
+#[test]
 fn grants_follow_the_rights_on_the_file() {
     let mut world = World::new();
     let [secret, public, program, drop_box] =

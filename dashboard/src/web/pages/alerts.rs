@@ -38,7 +38,8 @@ pub(in crate::web) fn page(context: &Context) -> Page {
         let remedies = finding.remedies.iter().flat_map(|remedy| {
             [Some(remedy.advice().into()), remedy.line().map(|line| Text::styled(line, "command"))]
         });
-        cells.push(remedies.flatten().collect());
+        let manual = Text::link("Manual", crate::web::manual::link(finding.kind));
+        cells.push(remedies.flatten().chain([manual]).collect());
         cells
     };
     page.table(

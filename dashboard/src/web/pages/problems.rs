@@ -11,6 +11,7 @@ use health::{Area, Remedy, Severity};
 
 use super::Context;
 use crate::format::counted;
+use crate::web::manual;
 use crate::web::page::{Block, Card, Text};
 
 /// The problems that one card names.
@@ -19,6 +20,7 @@ const MESSAGES_MAX: usize = 4;
 const CARDS_MAX: usize = 2;
 /// The first page with a card for each problem.
 const UNGROUPED: &str = "/?state=all";
+const ALERTS_MANUAL: &str = "/manual/admin/alerts.html#destinations";
 
 fn card(context: &Context, problem: Problem<'_>) -> Block {
     let Problem { findings, remedies } = problem;
@@ -26,7 +28,13 @@ fn card(context: &Context, problem: Problem<'_>) -> Block {
     let more = findings.len().checked_sub(MESSAGES_MAX).filter(|more| *more > 0);
     let more = more.map(|more| Text::link(Text::styled(format!("and {more} more"), "more"), UNGROUPED));
     let severity = findings.first().map_or(Severity::Warning, |gravest| gravest.severity);
-    Block::Problem(Card { severity: severity.name(), messages: named.chain(more).collect(), remedies })
+    let manual = findings.first().map(|gravest| manual::link(gravest.kind)).unwrap_or_default();
+    Block::Problem(Card {
+        severity: severity.name(),
+        messages: named.chain(more).collect(),
+        remedies,
+        manual,
+    })
 }
 
 /// The cards for the mistakes in the alerts directory, and for the messages that have not arrived.
@@ -35,7 +43,12 @@ pub(super) fn alert_cards(context: &Context) -> Vec<Block> {
     let dir = board.dir.as_deref().map(|dir| format!(" --alerts {}", path_word(dir))).unwrap_or_default();
     let card = |message: String, advice, verb| {
         let remedies = vec![Remedy::new(advice, format!("brickyard alert {verb}{dir}"))];
-        Block::Problem(Card { severity: Severity::Warning.name(), messages: vec![message.into()], remedies })
+        Block::Problem(Card {
+            severity: Severity::Warning.name(),
+            messages: vec![message.into()],
+            remedies,
+            manual: ALERTS_MANUAL.into(),
+        })
     };
     let errors = board.errors.iter().map(|error| card(error.clone(), "Correct it, and check again.", "list"));
     let advice =

@@ -4,6 +4,7 @@ mod bricks;
 mod copy;
 mod damage;
 mod rules;
+mod sharing;
 mod simulation;
 
 use namespace::command::Op;

@@ -4,25 +4,13 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use brickyard_tests::cluster::binary;
 use brickyard_tests::expected::OUTAGE;
 use brickyard_tests::{HostCluster, Run, Shape, figure, metrics, seed, uncached, wait};
 
 const LIMIT: Duration = Duration::from_secs(60);
 const FILE_BYTES: usize = 16 << 20;
-
-/// The sum of a counter over all bricks.
-fn count(cluster: &HostCluster, name: &str) -> Result<u64> {
-    let prefix = format!("brickyard_brick_{name}_total{{");
-    let mut sum = 0;
-    for brick in &cluster.bricks {
-        let page = metrics::page(brick.host())?;
-        let value = page.lines().find_map(|line| line.strip_prefix(&prefix)?.split(' ').next_back());
-        sum += value.with_context(|| format!("no counter {name} in:\n{page}"))?.parse::<u64>()?;
-    }
-    Ok(sum)
-}
 
 fn ensure_content(path: &Path, content: &[u8]) -> Result<()> {
     ensure!(uncached::read(path)? == content, "{} reads wrong", path.display());
@@ -34,24 +22,27 @@ fn four_mounts_read_one_file(cluster: &HostCluster, mounts: &[PathBuf], content:
     for name in ["in turn", "at once"] {
         std::fs::write(cluster.mountpoint().join(name), content)?;
         File::open(cluster.mountpoint().join(name))?.sync_all()?;
-        let before = count(cluster, "disk_read_bytes")?;
-        let served_before = count(cluster, "read_bytes")?;
+        let before = metrics::of_bricks(cluster, "disk_read_bytes")?;
+        let served_before = metrics::of_bricks(cluster, "read_bytes")?;
         let mut readers = mounts.iter().map(|mount| move || ensure_content(&mount.join(name), content));
         match name {
             "in turn" => readers.try_for_each(|read| read())?,
             _ => drop(wait::together(readers.collect())?),
         }
-        let from_disk = count(cluster, "disk_read_bytes")? - before;
-        let served = count(cluster, "read_bytes")? - served_before;
+        let from_disk = metrics::of_bricks(cluster, "disk_read_bytes")? - before;
+        let served = metrics::of_bricks(cluster, "read_bytes")? - served_before;
         let what = format!("disk reads when four mounts read a file {name}");
         figure::record(&what, from_disk as f64 / FILE_BYTES as f64, "times its size")?;
         ensure!(served >= 4 * FILE_BYTES as u64, "{name}: the bricks served only {served} bytes");
         ensure!(from_disk <= 2 * FILE_BYTES as u64, "{name}: the bricks read {from_disk} bytes");
     }
-    ensure!(count(cluster, "cache_hits")? >= 4 * FILE_BYTES as u64 / 4096, "the hits are not counted");
-    let before = count(cluster, "disk_read_bytes")?;
+    ensure!(
+        metrics::of_bricks(cluster, "cache_hits")? >= 4 * FILE_BYTES as u64 / 4096,
+        "the hits are not counted"
+    );
+    let before = metrics::of_bricks(cluster, "disk_read_bytes")?;
     cluster.check(true)?;
-    let checked = count(cluster, "disk_read_bytes")? - before;
+    let checked = metrics::of_bricks(cluster, "disk_read_bytes")? - before;
     ensure!(checked >= 4 * FILE_BYTES as u64, "the check read only {checked} bytes");
     Ok(())
 }

@@ -9,3 +9,4 @@ pub mod hostile;
 pub mod series;
 pub mod services;
 pub mod waits;
+pub mod warming;

@@ -3,6 +3,8 @@
 mod accounts;
 mod alerts;
 mod backups;
+mod frozen;
+mod job_files;
 mod modes;
 mod network;
 mod secrets;

@@ -44,6 +44,11 @@ srun --export=ALL,A=SECRET-srun printenv A
 srun --export A=SECRET-srun-apart /usr/bin/printenv A
 A=SECRET-salloc salloc srun --export=ALL,B=SECRET-step printenv A B
 printf '#!/bin/sh\n#SBATCH --export=ALL,A=SECRET-sbatch-directive\nsrun --export=ALL,B=SECRET-batch-step true\n' | sbatch -W
+A=SECRET-kept-sbatch sbatch -W --freeze project --retain 1d --wrap 'echo SECRET-kept-script'
+A=SECRET-kept-srun srun --freeze project --retain 1d printenv A
+qsub -sync y -freeze project -retain 1d -v A=SECRET-kept-qsub ended.sh
+brickyard job diff $(brickyard job list | awk 'NR == 2 || NR == 3 { print $1 }') | grep SECRET-kept-srun
+sbatch -W --wrap 'touch project/SECRET-name-of-a-jobs-file'
 "#;
 
 /// The first job keeps a private directory busy, for `top`.

@@ -37,6 +37,7 @@ const LISTINGS: &[&str] = &[
     "vm list",
     "vm show PUBLIC-vm",
     "image list",
+    "job list",
     "top",
     "master status",
     "metric list",
@@ -68,6 +69,7 @@ const GUARDED_LISTINGS: &[&str] = &[
 /// These may refuse him as well.
 const OTHER_COMMANDS: &[&str] = &[
     "for job in $(squeue -h -o %i); do scontrol write batch_script $job - || sstat -a -j $job || :; done",
+    "for job in $(seq 30); do brickyard job diff $job 1 || :; brickyard job files $job || :; done",
     "timeout 2 brickyard watch --since 1 /mnt/brickyard",
 ];
 
