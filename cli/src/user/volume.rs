@@ -116,8 +116,14 @@ fn create(dir: &Path) -> Result<()> {
     let is_unused = |volume: &Volume| volume.info().snapshots == 0 && volume.info().schedule.total() == 0;
     let below = files::disk::paths(dir)?.into_iter().filter(|path| !path.is_symlink());
     let below = Vec::from_iter(below.filter_map(|path| Volume::open(&path).ok()));
-    if below.is_empty() || !below.iter().all(is_unused) {
+    if below.is_empty() {
         return Err(nested.into());
+    }
+    if let Some(used) = below.iter().find(|volume| !is_unused(volume)) {
+        anyhow::bail!(
+            "volumes do not nest, and the volume {} has snapshots or a schedule",
+            shown(used.path())
+        );
     }
     let paths = Vec::from_iter(below.iter().map(|volume| volume.path().to_owned()));
     let made = below.into_iter().try_for_each(Volume::remove).and_then(|()| make(dir));

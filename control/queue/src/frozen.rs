@@ -68,6 +68,9 @@ pub struct Frozen {
     pub dirs: BTreeSet<Dir>,
     /// The directories below them that stay live.
     pub except: BTreeSet<Dir>,
+    /// The real path of each of those that the user has named through a symbolic link or `..`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub aliases: BTreeMap<PathBuf, PathBuf>,
     /// The name of the snapshots. It is empty until they are taken.
     pub snapshot: String,
     /// When they were taken, in seconds since 1970.
@@ -94,15 +97,18 @@ impl Frozen {
     /// # Errors
     /// A directory is missing, or in no volume.
     pub fn of(dirs: &[PathBuf], except: &[PathBuf]) -> Result<Frozen> {
-        let dirs: BTreeSet<Dir> = dirs.iter().map(|dir| Dir::find(dir)).collect::<Result<_>>()?;
-        let mut frozen = Frozen { dirs, ..Frozen::default() };
+        let mut frozen = Frozen::default();
+        for path in dirs {
+            let dir = frozen.find(path)?;
+            frozen.dirs.insert(dir);
+        }
         for path in except {
             let real = path.canonicalize().at("find", path)?;
             if frozen.dirs.iter().any(|dir| dir.live() == real) {
                 return refuse(format!("{} cannot be both frozen and live", path.display()));
             }
             if frozen.dirs.iter().any(|dir| real.starts_with(dir.live())) {
-                let dir = Dir::find(path)?;
+                let dir = frozen.find(path)?;
                 if !frozen.dirs.iter().any(|above| above.contains(&dir)) {
                     return refuse(format!("{} is another mount within a frozen directory", path.display()));
                 }
@@ -110,6 +116,32 @@ impl Frozen {
             }
         }
         Ok(frozen)
+    }
+
+    fn find(&mut self, path: &Path) -> Result<Dir> {
+        let dir = Dir::find(path)?;
+        self.aliases.extend((dir.live() != path).then(|| (path.to_owned(), dir.live())));
+        Ok(dir)
+    }
+
+    /// Refuses directories that this view would not show as a new job asks for them.
+    ///
+    /// # Errors
+    /// One of `dirs` is live here, or one of `except` is frozen.
+    pub fn require_alike(&self, dirs: &[PathBuf], except: &[PathBuf]) -> Result<()> {
+        // The live directory may be gone.
+        let real = |path: &PathBuf| self.aliases.get(path).cloned().or_else(|| path.canonicalize().ok());
+        let is_frozen = |path: &&PathBuf| {
+            let real = real(path).unwrap_or_else(|| path.to_path_buf());
+            let nearest =
+                |all: &BTreeSet<Dir>| all.iter().map(Dir::live).filter(|dir| real.starts_with(dir)).max();
+            nearest(&self.dirs) > nearest(&self.except)
+        };
+        match (dirs.iter().find(|dir| !is_frozen(dir)), except.iter().find(is_frozen)) {
+            (Some(dir), _) => refuse(format!("it has not frozen {}", dir.display())),
+            (_, Some(dir)) => refuse(format!("it has not left {} live", dir.display())),
+            (None, None) => Ok(()),
+        }
     }
 
     /// Until when the submission is kept, in seconds since 1970.
@@ -174,7 +206,10 @@ impl Frozen {
         let is_valid = |dir: &Dir| dir.top.strip_prefix("/").is_ok_and(is_plain) && is_plain(&dir.below);
         let has_name =
             self.snapshot.is_empty() || (self.snapshot.starts_with(PREFIX) && plain_name(&self.snapshot));
-        if !(1..=DIRS_MAX).contains(&self.dirs.len()) || self.except.len() > DIRS_MAX {
+        if !(1..=DIRS_MAX).contains(&self.dirs.len())
+            || self.except.len() > DIRS_MAX
+            || self.aliases.len() > 2 * DIRS_MAX
+        {
             Some(format!("a job may freeze {DIRS_MAX} directories, with as many exceptions"))
         } else if !has_name || !self.dirs.iter().chain(&self.except).all(is_valid) {
             Some("the paths of its frozen directories are invalid".into())
@@ -192,6 +227,24 @@ pub(crate) fn is_of(snapshot: &str, uid: u32) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_view_serves_only_jobs_that_ask_for_the_same() {
+        let dirs =
+            |all: &[&str]| all.iter().map(|below| Dir { top: "/none".into(), below: below.into() }).collect();
+        let aliases = [("/none/current".into(), "/none/code".into())].into();
+        let frozen = Frozen {
+            dirs: dirs(&["code", "code/out/fixed"]),
+            except: dirs(&["code/out"]),
+            aliases,
+            ..Frozen::default()
+        };
+        let paths = |all: &[&str]| Vec::from_iter(all.iter().map(|below| Path::new("/none").join(below)));
+        let is_alike = |dirs, except| frozen.require_alike(&paths(dirs), &paths(except)).is_ok();
+        assert!(is_alike(&["code/.", "current", "code/src", "code/out/fixed"], &["code/out/a", "other"]));
+        assert!(!is_alike(&["other"], &[]) && !is_alike(&["code/out"], &[]) && !is_alike(&["code2"], &[]));
+        assert!(!is_alike(&[], &["code/src"]) && !is_alike(&[], &["current"]));
+    }
 
     #[test]
     fn a_path_that_could_leave_its_volume_is_a_fault() {

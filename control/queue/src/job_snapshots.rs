@@ -74,7 +74,9 @@ pub(crate) fn random_digits() -> String {
 pub(crate) fn take(snapshot: &Path) -> Result<()> {
     match rustix::fs::mkdir(snapshot, rustix::fs::Mode::RWXU) {
         Err(Errno::DQUOT) => refuse(
-            "you or the volume have too many snapshots; wait until jobs have ended, or see `brickyard job forget`".into(),
+            "you or the volume have too many snapshots. That of a job is freed a few minutes after its end, unless it is retained \
+             (see `brickyard job list`). Frozen jobs share one if their output, also that of -o, goes to a live directory"
+                .into(),
         ),
         Err(Errno::AGAIN) => {
             refuse("the volume cannot take a snapshot now, because a mount is slow or down; try again".into())

@@ -60,6 +60,10 @@ pub(super) fn list(name: JobName, dir: Option<&Path>, json: bool) -> Result<()> 
         println!("{:#}", json!({ "job": name.job, "files": Vec::from_iter(rows) }));
         return Ok(());
     }
+    if all.is_empty() {
+        eprintln!("brickyard: {} has no file of job {name} that you can list", shown(&top));
+        return Ok(());
+    }
     let mut table = Table::new(&[">task", ">size", "file"]);
     all.iter().for_each(|file| table.row([file.task.to_string(), units::size(file.size), path(&file.path)]));
     print!("{table}");

@@ -24,6 +24,7 @@ pub enum Command {
     /// The new job has no hold, no dependencies and no time to begin. A job of srun or salloc runs in this terminal.
     Rerun {
         /// The job's number
+        #[arg(value_parser = whole_job)]
         job: u64,
         /// Print only the new job's number
         #[arg(long)]
@@ -34,8 +35,10 @@ pub enum Command {
     /// Exit code 0: all was compared, whether or not anything differs; 1: something could not be read.
     Diff {
         /// The first job's number
+        #[arg(value_parser = whole_job)]
         old: u64,
         /// The second job's number
+        #[arg(value_parser = whole_job)]
         new: u64,
     },
     /// List your kept jobs; root gets those of all users
@@ -47,7 +50,7 @@ pub enum Command {
     /// Stop retaining jobs, so that their snapshots are deleted once they are over
     Forget {
         /// The jobs' numbers
-        #[arg(value_name = "JOB", required = true)]
+        #[arg(value_name = "JOB", required = true, value_parser = whole_job)]
         jobs: Vec<u64>,
     },
     /// Name the job that has created each file
@@ -77,7 +80,13 @@ pub enum Command {
 }
 
 fn job_name(text: &str) -> Result<JobName, String> {
-    JobName::parse(text).ok_or_else(|| "give a job's number, or JOB_TASK".to_owned())
+    let name = JobName::parse(text).filter(|name| name.job < plan::slurm::TASK_NUMBERS.start);
+    name.ok_or_else(|| "give a job's number, or for a task of an array JOB_TASK".to_owned())
+}
+
+fn whole_job(text: &str) -> Result<u64, String> {
+    let name = job_name(text).ok().filter(|name| name.task.is_none());
+    name.map(|name| name.job).ok_or_else(|| "give a job's number; an array is kept as a whole".to_owned())
 }
 
 fn failed(failure: Failure) -> anyhow::Error {

@@ -5,8 +5,10 @@
 
 mod walk;
 
+use std::fs::File;
 use std::io::{self, BufReader, Read, Seek, SeekFrom};
 use std::ops::Range;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Instant;
@@ -16,6 +18,7 @@ use clap::Args;
 use files::units;
 use futures_util::{StreamExt, stream};
 use procfs::{Current, Meminfo};
+use rustix::fs::OFlags;
 use serde_json::json;
 use trees::copy::next_data;
 
@@ -128,9 +131,13 @@ fn read(found: &Found, size: u64, is_direct: bool) -> io::Result<u64> {
     let is_large = size > READ_BYTES as u64;
     // A mount with `-o streams=N` bypasses the page cache for the first handle of a large file.
     let _first = is_large.then(|| found.node.open_for_reading()).transpose()?;
-    let file = found.node.open_for_reading()?;
+    let mut file = found.node.open_for_reading()?;
     if is_direct {
-        rustix::fs::fcntl_setfl(&file, rustix::fs::OFlags::DIRECT)?;
+        // A mount reads ahead for a handle that gets this flag later, and such reads warm only one replica.
+        file = File::options()
+            .read(true)
+            .custom_flags(OFlags::DIRECT.bits().cast_signed())
+            .open(found.node.handle())?;
     }
     let read_range = |range: Range<u64>| {
         (&file).seek(SeekFrom::Start(range.start))?;

@@ -41,7 +41,7 @@ fn pick(all: Vec<Kept>, job: JobId) -> Result<Kept, Failure> {
     match <[Kept; 1]>::try_from(Vec::from_iter(all.into_iter().filter(|kept| kept.job == job))) {
         Ok([only]) => Ok(only),
         Err(all) if all.is_empty() => Err(Failure::new(format!(
-            "job {job} is not kept: it is not yours, has frozen no directory, or is over and its --retain has ended"
+            "job {job} is not kept for you: it is another user's, has frozen no directory, or is over and its --retain has ended"
         ))),
         Err(_) => Err(Failure::new(format!("several users have a kept submission with the number {job}"))),
     }

@@ -15,8 +15,8 @@ use queue::reports::{Batch, End};
 use super::series::Series;
 use super::{Agent, Local};
 
-/// The longest time between two reports while a series runs.
-const REPORT_EVERY: Duration = Duration::from_secs(1);
+/// The longest time between two reports while a series runs. Each costs about twelve entries of the namespace's log.
+const REPORT_EVERY: Duration = Duration::from_secs(2);
 /// How often the agent looks at an open series. A shepherd does not wake it between two runs.
 const FOLLOW_EVERY: Duration = Duration::from_millis(50);
 

@@ -8,15 +8,17 @@
 //!    (`tests`: `only_a_snapshot_is_mounted`).
 //! 3. The kernel takes a mount away when any host removes or moves the live directory under it. The run is then lost, and
 //!    is no success (`tests`: `a_run_that_loses_its_view_runs_again`).
+//! 4. Each path that the user has named leads to the same directory as at the submission, or else there is no view
+//!    (`tests`: `a_changed_link_leads_no_job_to_live_files`).
 
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
-use files::watch::POLL;
-use files::{At, Error, Result, mounts, refuse};
+use files::{At, Error, Result, Stop, mounts, refuse};
 use nix::sched::CloneFlags;
 use nix::unistd::{Gid, Uid};
 use queue::frozen::{Dir, Frozen};
@@ -29,6 +31,9 @@ use rustix::thread::{CapabilitySet, CapabilitySets};
 use super::stage::Login;
 use crate::spool::Work;
 
+/// How often a view is confirmed while its run lasts. The kernel has the answers in its cache.
+const CONFIRM_EVERY: Duration = Duration::from_millis(100);
+
 /// The device and the inode number of a directory.
 type Identity = (u64, u64);
 
@@ -37,15 +42,19 @@ type Identity = (u64, u64);
 pub(super) struct View {
     namespace: File,
     root: OwnedFd,
-    /// What each mount point has to lead to.
+    /// What each mount point, and each alias of one, has to lead to.
     mounts: Vec<(PathBuf, Identity)>,
     /// Why the view is no longer whole.
     loss: OnceLock<String>,
+    lost: Stop,
+}
+
+fn follow(from: impl AsFd, path: &Path, how: ResolveFlags) -> rustix::io::Result<OwnedFd> {
+    rustix::fs::openat2(from, path, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty(), how)
 }
 
 fn open_dir(from: impl AsFd, path: &Path, how: ResolveFlags) -> rustix::io::Result<OwnedFd> {
-    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    rustix::fs::openat2(from, path, flags, Mode::empty(), how | ResolveFlags::NO_SYMLINKS)
+    follow(from, path, how | ResolveFlags::NO_SYMLINKS)
 }
 
 fn identity(dir: &OwnedFd) -> rustix::io::Result<Identity> {
@@ -129,13 +138,22 @@ impl View {
         sources.sort_by(|one, other| one.target.cmp(&other.target));
         let attach =
             |source: &Source| Ok((source.target.clone(), source.attach().at("mount at", &source.target)?));
-        let mounts = sources.iter().map(attach).collect::<Result<_>>()?;
+        let mut mounts: Vec<_> = sources.iter().map(attach).collect::<Result<_>>()?;
+        for (alias, real) in &frozen.aliases {
+            let found =
+                follow(CWD, alias, ResolveFlags::empty()).and_then(|dir| identity(&dir)).at("open", alias)?;
+            if !mounts.contains(&(real.clone(), found)) {
+                return refuse(format!("{} no longer leads to {}", alias.display(), real.display()));
+            }
+            mounts.push((alias.clone(), found));
+        }
         let namespace = Path::new("/proc/thread-self/ns/mnt");
         Ok(View {
             namespace: File::open(namespace).at("open", namespace)?,
             root: open_dir(CWD, Path::new("/"), ResolveFlags::empty()).at("open", Path::new("/"))?,
             mounts,
             loss: OnceLock::new(),
+            lost: Stop::new(),
         })
     }
 
@@ -149,10 +167,15 @@ impl View {
         self.loss.get().map(String::as_str)
     }
 
-    /// The same after a look at each mount point. An outage is no loss, because the job gets its errors too.
+    /// A descriptor that becomes readable at the loss of a view that is still whole.
+    pub fn loss_notice(&self) -> Option<BorrowedFd<'_>> {
+        self.lost.fd().filter(|_| self.loss().is_none())
+    }
+
+    /// Why the view is no longer whole, after a look at each mount point. An outage is no loss, because the job gets its errors too.
     pub fn confirm(&self) -> Option<&str> {
         let is_lost =
-            |(path, expected): &&(PathBuf, Identity)| match open_dir(&self.root, path, ResolveFlags::IN_ROOT)
+            |(path, expected): &&(PathBuf, Identity)| match follow(&self.root, path, ResolveFlags::IN_ROOT)
                 .and_then(|dir| identity(&dir))
             {
                 Ok(found) => found != *expected,
@@ -162,6 +185,7 @@ impl View {
             self.loss.get_or_init(|| {
                 format!("{} was removed or moved, which ended its frozen view", path.display())
             });
+            self.lost.set();
         }
         self.loss()
     }
@@ -171,7 +195,7 @@ impl View {
         let view = Arc::downgrade(self);
         let confirm = move || {
             while view.upgrade().is_some_and(|view| view.confirm().is_none()) {
-                std::thread::sleep(POLL);
+                std::thread::sleep(CONFIRM_EVERY);
             }
         };
         std::thread::Builder::new().name("view".into()).spawn(confirm).map(drop)

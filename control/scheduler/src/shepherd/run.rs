@@ -461,7 +461,7 @@ impl<'a, 'dir> Run<'a, 'dir> {
         }
     }
 
-    /// Waits for a child's end, an order, the loss of the lock, or one of `also`.
+    /// Waits for a child's end, an order, the loss of the lock or the view, or one of `also`.
     fn wait(&mut self, pause: Duration, also: &[std::os::fd::BorrowedFd<'_>]) {
         if let Some(renewer) = self.renewer.take_if(|renewer| renewer.is_due()) {
             renewer.run_in_background();
@@ -474,8 +474,9 @@ impl<'a, 'dir> Run<'a, 'dir> {
         let held =
             self.shepherd.lock.as_ref().and_then(RunLock::held).filter(|held| held.tenure().loss().is_none());
         let lost = held.and_then(|held| held.tenure().ended().fd());
+        let losses = lost.into_iter().chain(self.shepherd.view.as_deref().and_then(View::loss_notice));
         let fds: Vec<_> =
-            [self.shepherd.signals.as_fd()].into_iter().chain(lost).chain(also.iter().copied()).collect();
+            [self.shepherd.signals.as_fd()].into_iter().chain(losses).chain(also.iter().copied()).collect();
         self.shepherd.watch.wait(short_for.map_or(pause, |left| left.min(pause)), &fds);
         self.read_signals();
     }

@@ -4,10 +4,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use files::{At, units, version};
-use plan::JobId;
 use plan::ids::plain_number;
+use plan::{JobId, RunKey};
 use queue::frozen::Frozen;
 use queue::submission::Spec;
+use rustix::fs::StatVfsMountFlags;
 
 use crate::Failure;
 use crate::job::kept;
@@ -20,10 +21,25 @@ pub(crate) const NAMES: [&str; 5] = ["freeze", "freeze-except", "freeze-from", "
 pub(crate) struct Data {
     freeze: Vec<String>,
     except: Vec<String>,
-    /// The job whose frozen directories replace the two lists.
+    /// The job whose frozen directories this one gets. The two lists must agree with those.
     from: Option<JobId>,
     retain: Option<Duration>,
     warm: Vec<String>,
+}
+
+/// Replaces a directory's path by its real one. A directory that this host lacks stays as it is.
+pub(crate) fn resolve(dir: &mut String) {
+    if let Some(real) = Path::new(dir).canonicalize().ok().as_deref().and_then(Path::to_str) {
+        real.clone_into(dir);
+    }
+}
+
+/// The job of this process, if one of `dirs` is frozen for it already.
+fn enclosing_job(dirs: &[PathBuf]) -> Option<JobId> {
+    let run: RunKey = std::env::var(queue::variables::RUN).ok()?.parse().ok()?;
+    let is_read_only =
+        |dir| rustix::fs::statvfs(dir).is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY));
+    dirs.iter().any(is_read_only).then_some(run.job)
 }
 
 impl Data {
@@ -65,7 +81,11 @@ impl Data {
             return Ok(());
         }
         version::require(submitter.layout.root(), version::JOB_DATA, "freezing or warming a directory")?;
-        let base = PathBuf::from(spec.cwd.as_ref().unwrap_or(&submitter.here));
+        if !self.freeze.is_empty() || self.from.is_some() {
+            // A link on the way to the working directory could later lead to live files.
+            spec.cwd.iter_mut().chain([&mut spec.origin.workdir]).for_each(resolve);
+        }
+        let base = PathBuf::from(spec.cwd.as_ref().unwrap_or(&spec.origin.workdir));
         // A shell expands no `~` within a word, and nothing in a script's directives.
         let absolute = |path: &String| match Path::new(path).strip_prefix("~") {
             Ok(rest) => Path::new(&submitter.me.home).join(rest),
@@ -76,11 +96,17 @@ impl Data {
             std::fs::read_dir(&dir).at("read", &dir)?;
             spec.warm.push(dir.to_string_lossy().into_owned());
         }
-        if let Some(job) = self.from {
-            spec.frozen =
-                kept::own(submitter, job)?.0.frozen.map(|frozen| Frozen { call: None, ..*frozen }.into());
-        } else if !self.freeze.is_empty() {
-            spec.frozen = Some(Frozen::of(&all(&self.freeze), &all(&self.except))?.into());
+        let dirs = all(&self.freeze);
+        let except = all(&self.except);
+        if let Some(job) = self.from.or_else(|| enclosing_job(&dirs)) {
+            let frozen = kept::own(submitter, job)?.0.frozen.unwrap_or_default();
+            let differs = |error| {
+                Failure::new(format!("the job would get the frozen directories of job {job}, but {error}"))
+            };
+            frozen.require_alike(&dirs, &except).map_err(differs)?;
+            spec.frozen = Some(Frozen { call: None, ..*frozen }.into());
+        } else if !dirs.is_empty() {
+            spec.frozen = Some(Frozen::of(&dirs, &except)?.into());
         } else if !self.except.is_empty() {
             return Err(Failure::new("there are exceptions from freezing, but no directory is frozen"));
         }

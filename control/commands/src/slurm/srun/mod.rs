@@ -181,11 +181,14 @@ fn in_job(id: &str, all: Vec<Written>) -> Result<u8, Failure> {
 fn in_new_job(mut written: Vec<Written>, typed: &[String]) -> Result<u8, Failure> {
     written[0].given.splice(0..0, submit::from_environment("SLURM"));
     submit::show_options("srun", &written[0].given);
-    let all = written
+    let mut all = written
         .iter_mut()
         .map(|own| Args::take(&mut own.given, own.words.clone()))
         .collect::<Result<Vec<_>, _>>()?;
     let given = Vec::from_iter(written.into_iter().map(|own| own.given));
+    if given.iter().flatten().any(|(name, _)| matches!(*name, "freeze" | "freeze-from")) {
+        all.iter_mut().flat_map(|args| &mut args.directory).for_each(crate::job::options::data::resolve);
+    }
     let args = &all[0];
     let request = Request {
         voice: args.voice,

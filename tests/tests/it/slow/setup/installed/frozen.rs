@@ -152,6 +152,33 @@ fn only_a_snapshot_is_mounted() -> Result<()> {
 }
 
 #[test]
+fn a_changed_link_leads_no_job_to_live_files() -> Result<()> {
+    let mut hosts = with_ann(1, 1)?;
+    let script = r#"mkdir old new; echo old >old/code; echo new >new/code; ln -s old current; cd current
+        sbatch -Q -H -o ~/seen --freeze . --wrap 'cat code'
+        srun --freeze . --retain 1h true
+        sbatch -Q -H -o ~/named --freeze ~/current --wrap 'cat ~/current/code'
+        srun -Q -H -D ~/current --freeze . cat code &
+        until [ -n "$(squeue -h -j 4)" ]; do sleep 0.1; done; ln -sfn new ~/current; scontrol release 4; wait $!
+        scontrol release 1,3; while [ -n "$(squeue -h)" ]; do sleep 0.1; done
+        cat ~/seen; test ! -e ~/named; scontrol show job 3 | grep -o 'no longer leads'
+        srun -D ~/old --freeze-from 2 --freeze ~/new true 2>&1 | grep -o 'has not frozen'"#;
+    same(&hosts.sh_as("server1", "ann", script)?, "old\nold\nno longer leads\nhas not frozen")
+}
+
+#[test]
+fn a_frozen_job_that_submits_itself_passes_its_view_on() -> Result<()> {
+    let mut hosts = with_ann(1, 0)?;
+    let script = r#"cd project; echo old >code
+        printf '%s\n' '#!/bin/sh' '#SBATCH --freeze . --freeze-except results' 'cat code >>results/seen' \
+            '[ $SLURM_JOB_ID = 2 ] || sbatch chain' >chain
+        sbatch -H chain; echo new >code; scontrol release 1"#;
+    hosts.sh_as("server1", "ann", script)?;
+    drain(&mut hosts)?;
+    same(&hosts.sh_as("server1", "ann", "cat project/results/seen")?, "old\nold")
+}
+
+#[test]
 fn a_run_that_loses_its_view_runs_again() -> Result<()> {
     let mut hosts = with_ann(1, 1)?;
     let job =
