@@ -37,7 +37,7 @@ pub(super) struct Series {
     unsent: Vec<Next>,
     /// The runs that have ended since the last report.
     unreported: Vec<RunKey>,
-    /// It has got runs since it was last reported as low.
+    /// It has got runs since the last report that had one of its ends.
     is_fed: bool,
     successions: Reader<Succession>,
     is_asked_to_close: bool,
@@ -72,8 +72,9 @@ impl Series {
         self.is_fed && self.unreported.len() >= self.queued.len()
     }
 
+    /// The master replaces the runs that have ended. If it has no others, a further early report would bring none either.
     pub fn note_report(&mut self) {
-        self.is_fed &= !self.is_low();
+        self.is_fed &= self.unreported.is_empty();
         self.unreported.clear();
     }
 

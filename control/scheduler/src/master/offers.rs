@@ -22,14 +22,14 @@ use queue::paths::QueuePaths;
 use super::Master;
 use crate::config::SHORT;
 
-/// So many short runs in a row let the master expect the next one to be short.
+/// So many short runs in a row let the master expect the next one to be short. One is enough for a series.
 const STREAK_MIN: u32 = 3;
 /// A streak ends after this time without another short run.
 const STREAK_KEPT: Duration = Duration::from_secs(4);
 /// A series has the work of this time behind it. Its host reports when half of that is done.
 const SERIES_AHEAD_FOR: Duration = Duration::from_secs(3);
 /// The most runs behind one short run.
-const DEPTH_MAX: u32 = 128;
+const DEPTH_MAX: u32 = 256;
 /// The runs behind one that is not rerunnable. Its host reports each of those before it begins.
 const DEPTH_UNLESS_RERUNNABLE: u32 = 4;
 
@@ -63,11 +63,13 @@ impl Streaks {
     fn depth(&self, job: &Job, run: &Run, now_ms: i64) -> usize {
         let is_young = run.phase == Phase::Transferring || between(run.since_ms, now_ms) < SHORT;
         let streak = is_young.then(|| self.0.get(&(job.new.uid, job.new.name.clone()))).flatten();
-        let Some(streak) = streak.filter(|streak| streak.count >= STREAK_MIN) else { return 0 };
+        let forms_series = run.allocation.rerun && job.new.array.is_some();
+        let Some(streak) = streak.filter(|streak| forms_series || streak.count >= STREAK_MIN) else {
+            return 0;
+        };
         let most = if run.allocation.rerun { DEPTH_MAX } else { DEPTH_UNLESS_RERUNNABLE };
         // A host returns the offers that wait long outside a series.
-        let ahead_for =
-            if run.allocation.rerun && job.new.array.is_some() { SERIES_AHEAD_FOR } else { SHORT };
+        let ahead_for = if forms_series { SERIES_AHEAD_FOR } else { SHORT };
         1 + ahead_for.div_duration_f64(streak.duration).min(f64::from(most - 1)) as usize
     }
 }
