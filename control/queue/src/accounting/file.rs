@@ -9,8 +9,6 @@ use std::process::{Command, Stdio};
 use std::string::FromUtf8Error;
 
 pub(super) const BLOCK: u64 = 256 << 10;
-/// A search that goes on reads ever larger blocks up to this size, because nothing reads ahead backwards.
-const BLOCK_MAX: u64 = 8 << 20;
 /// No line is this long, so a file with one is no accounting file.
 pub const LINE_MAX: u64 = 16 << 20;
 /// The endings of compressed files, and the programs that read them.
@@ -69,7 +67,6 @@ pub(super) fn read_backwards(
             return Ok(ControlFlow::Break(()));
         }
         *end = start + first as u64;
-        size = BLOCK_MAX.min(2 * size);
     }
     Ok(ControlFlow::Continue(()))
 }
