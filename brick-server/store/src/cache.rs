@@ -190,17 +190,18 @@ mod tests {
         is_hit
     }
 
-    /// The hot blocks arrive when an earlier pass has filled the cache.
+    /// The hot blocks arrive when an earlier pass has filled the cache. They exceed its unprotected share by 15. So many
+    /// evictions fit one bucket of its history, whatever their random hashes are.
     #[test]
     fn one_pass_keeps_the_hot_blocks() {
         let cache = ReadCache::new(BLOCKS * BLOCK as u64);
         let hits = |positions: std::ops::Range<u64>| positions.filter(|at| read(&cache, *at)).count();
         assert_eq!(hits(1000..2000), 0);
         for _ in 0..3 {
-            hits(0..60);
+            hits(0..40);
         }
         assert_eq!(hits(2000..5000), 0);
-        assert_eq!(hits(0..60), 60);
+        assert_eq!(hits(0..40), 40);
         assert_eq!(cache.bytes(), BLOCKS * BLOCK as u64);
     }
 
