@@ -21,6 +21,7 @@ mod find;
 mod grid_engine;
 mod invocation;
 mod job;
+pub mod kept;
 mod slurm;
 mod warnings;
 
@@ -34,7 +35,7 @@ pub use find::mount_of_other_cluster;
 pub use grid_engine::COMMANDS;
 pub use invocation::Main;
 use invocation::{Output, run, text_args, unknown_option, value_of};
-pub use job::{kept, public};
+pub use job::public;
 pub use slurm::COMMANDS as SLURM_COMMANDS;
 pub use slurm::import::{ImportReport, SlurmFiles, import_slurm};
 pub use slurm::report;

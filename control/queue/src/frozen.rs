@@ -16,10 +16,8 @@ use files::{At, Result, refuse};
 use plan::request::is_default;
 use serde::{Deserialize, Serialize};
 
-use crate::job_snapshots::{self, SNAPSHOTS};
+use crate::job_snapshots::{self, FROZEN_PREFIX, SNAPSHOTS};
 
-/// The name of such a snapshot begins with this. The uid of its taker follows.
-pub const PREFIX: &str = "job-frozen-";
 /// The most directories of each kind that a job can name.
 pub const DIRS_MAX: usize = 64;
 /// In this attribute of a directory, a mount names a snapshot that can be shared. The inode numbers of the exceptions follow.
@@ -165,7 +163,7 @@ impl Frozen {
             self.snapshot.clone_from(name);
             return Ok(());
         }
-        self.snapshot = format!("{PREFIX}{uid}-{}", job_snapshots::random_digits());
+        self.snapshot = format!("{FROZEN_PREFIX}{uid}-{}", job_snapshots::random_digits());
         self.snapshots().iter().try_for_each(|snapshot| job_snapshots::take(snapshot))
     }
 
@@ -204,8 +202,8 @@ impl Frozen {
     pub(crate) fn fault(&self) -> Option<String> {
         let is_plain = |path: &Path| path.components().all(|part| matches!(part, Component::Normal(_)));
         let is_valid = |dir: &Dir| dir.top.strip_prefix("/").is_ok_and(is_plain) && is_plain(&dir.below);
-        let has_name =
-            self.snapshot.is_empty() || (self.snapshot.starts_with(PREFIX) && plain_name(&self.snapshot));
+        let has_name = self.snapshot.is_empty()
+            || (self.snapshot.starts_with(FROZEN_PREFIX) && plain_name(&self.snapshot));
         if !(1..=DIRS_MAX).contains(&self.dirs.len())
             || self.except.len() > DIRS_MAX
             || self.aliases.len() > 2 * DIRS_MAX
@@ -221,7 +219,7 @@ impl Frozen {
 
 /// Whether a snapshot has a name that [`Frozen::take`] gives for this user.
 pub(crate) fn is_of(snapshot: &str, uid: u32) -> bool {
-    snapshot.starts_with(&format!("{PREFIX}{uid}-"))
+    snapshot.starts_with(&format!("{FROZEN_PREFIX}{uid}-"))
 }
 
 #[cfg(test)]

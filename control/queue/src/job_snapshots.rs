@@ -19,8 +19,8 @@ use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use crate::frozen;
-
+/// The name of a snapshot with frozen directories begins with this. The uid of its taker follows.
+pub(crate) const FROZEN_PREFIX: &str = "job-frozen-";
 /// The directory that shows the snapshots, in every directory of a volume.
 pub const SNAPSHOTS: &str = ".snapshots";
 /// Only that directory has this extended attribute, and not one that a user has named so.
@@ -143,7 +143,7 @@ pub fn delete_ended(
     let snapshots = volume.join(SNAPSHOTS);
     for snapshot in disk::paths(&snapshots)? {
         let name = snapshot.file_name().unwrap_or_default().to_string_lossy();
-        let has_ended = match name.starts_with(frozen::PREFIX) {
+        let has_ended = match name.starts_with(FROZEN_PREFIX) {
             true => is_unused(&snapshot),
             false => name.starts_with(PREFIX) && job_of(&name).is_none_or(&is_over),
         };

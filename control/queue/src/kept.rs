@@ -123,7 +123,7 @@ mod tests {
         std::fs::create_dir_all(layout.keys()).unwrap();
         let key = UserKey::own(&layout.keys()).unwrap();
         let me = rustix::process::geteuid().as_raw();
-        let name = |uid: u32, job: u64| format!("{}{uid}-{job}", frozen::PREFIX);
+        let name = |uid: u32, job: u64| format!("{}{uid}-{job}", crate::job_snapshots::FROZEN_PREFIX);
         for (job, uid, retain_s) in [(1, me, 0), (2, me, WEEK_S), (3, me, WEEK_S), (4, me + 1, WEEK_S)] {
             let frozen = Frozen { snapshot: name(uid, job), retain_s: retain_s as u64, ..Frozen::default() };
             Kept::store(&layout, &key, JobId(job), &frozen, b"").unwrap();

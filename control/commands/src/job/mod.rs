@@ -3,7 +3,7 @@
 pub(crate) mod change;
 pub(crate) mod exported;
 pub(crate) mod feasible;
-pub mod kept;
+pub(crate) mod kept;
 pub(crate) mod options;
 pub(crate) mod outcomes;
 pub mod public;

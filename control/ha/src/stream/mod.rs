@@ -260,9 +260,7 @@ impl Receiver {
     }
 
     fn read(&mut self) -> Result<()> {
-        let path = self.paths.segment(self.paths.peer, self.segment);
-        // Without room, the first reads would ask for 32, 64 and 128 bytes, and each is a request to a brick.
-        let mut bytes = Vec::with_capacity(CHUNK_BYTES);
+        let (path, mut bytes) = (self.paths.segment(self.paths.peer, self.segment), Vec::new());
         let Some(mut file) = disk::optional(File::open(&path).at("open", &path))? else { return Ok(()) };
         file.seek(SeekFrom::Start(self.offset)).at("read", &path)?;
         file.take(SEGMENT_BYTES + frame::FRAME_MAX).read_to_end(&mut bytes).at("read", &path)?;

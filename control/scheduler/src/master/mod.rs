@@ -35,7 +35,7 @@ pub mod repair;
 mod reports;
 mod sweeper;
 mod vms;
-pub(crate) mod warming;
+mod warming;
 
 #[cfg(test)]
 mod hostile;

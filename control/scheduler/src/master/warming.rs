@@ -6,25 +6,22 @@
 //! 1. One data set is read at a time, and only while its job is next in line (`tests`: `data_is_warm_before_the_job_starts`).
 
 use std::collections::BTreeSet;
-use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{Command, Stdio};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use files::layout::Layout;
 use files::watch::POLL;
 use files::{At, Error, Result, Stop, users};
-use ha::stage::{self, Launch};
 use plan::{JobId, NewJob, planner};
 use queue::paths::QueuePaths;
 use queue::submission;
 
 use super::Master;
+use crate::shepherd::warming::WARM;
 
-/// The argument of `brickyard shepherd` that runs [`main`].
-pub(crate) const WARM: &str = "--warm";
 const PROGRAM: &str = "/proc/self/exe";
 /// How often the master looks for the jobs that are next in line.
 const SEARCH_EVERY: Duration = Duration::from_secs(2);
@@ -110,17 +107,4 @@ fn read(layout: &Layout, new: &NewJob, most_bytes: u64, stop: &Stop) -> Result<(
             None => _ = stop.wait(POLL),
         }
     }
-}
-
-/// Runs a command as a user, under the label of a job that is being warmed. `args` are the job, the user and the command.
-pub(crate) fn main(args: &[OsString]) -> ExitCode {
-    let [job, user, words @ ..] = args else { return ExitCode::FAILURE };
-    let run = || {
-        rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;
-        ha::label::set_warming(&job.to_string_lossy());
-        let user = Some(user.to_string_lossy().into_owned());
-        let launch = Launch { words: words.to_vec(), user, ..Launch::default() };
-        stage::command(&launch, None, None).map_err(std::io::Error::other)?.stdin(Stdio::null()).status()
-    };
-    if run().is_ok_and(|status| status.success()) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

@@ -50,6 +50,7 @@ mod ssh_rule;
 mod stage;
 pub(crate) mod starter;
 mod steps;
+pub(crate) mod warming;
 mod write_back;
 
 use std::ffi::OsString;
@@ -67,7 +68,6 @@ use files::{At, Result};
 use plan::Exit;
 use plan::record::failed;
 
-use crate::master::warming;
 use crate::spool::{self, User, Work};
 pub(crate) use host_rules::HostRules;
 use series::Shepherd;
