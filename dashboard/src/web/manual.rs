@@ -5,7 +5,7 @@ use std::path::Path;
 use axum::Router;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::middleware::map_response;
-use axum::response::Response;
+use axum::response::{Redirect, Response};
 use axum::routing::get;
 use health::Kind;
 use tower_http::services::ServeDir;
@@ -24,7 +24,9 @@ pub(super) fn routes<S: Clone + Send + Sync + 'static>(dir: &Path) -> Router<S> 
         response.headers_mut().insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
         response
     };
-    Router::new().nest_service("/manual", files).layer(map_response(permit))
+    // The links of the first page are relative, so its address needs the slash.
+    let first_page = get(async || Redirect::permanent("/manual/"));
+    Router::new().route("/manual", first_page).nest_service("/manual/", files).layer(map_response(permit))
 }
 
 /// The address of the page on a kind of finding.
@@ -115,6 +117,7 @@ mod tests {
             first.ends_with("first page") && first.contains("text/html") && first.contains(POLICY),
             "{first}"
         );
+        assert!(fetch(&book, "/manual").await.contains("location: /manual/"));
         for path in ["/manual/none.html", "/manual/../secret", "/manual/%2e%2e/secret", "/manual//etc/passwd"]
         {
             assert!(fetch(&book, path).await.ends_with(MISSING), "{path}");
