@@ -96,7 +96,8 @@ pub fn run(command: &Command) -> Result<ExitCode> {
 
 /// Makes a directory a volume, unless it is one.
 fn make(dir: &Path) -> Result<(), VolumeError> {
-    let (line, mut steps) = (ProgressLine::new("searching for hard links"), 0_u64);
+    let line = ProgressLine::new("searching for hard links");
+    let mut steps = 0_u64;
     let progress = || {
         steps += 1;
         line.show_text(|| format!("step {steps}"));
@@ -107,7 +108,7 @@ fn make(dir: &Path) -> Result<(), VolumeError> {
     }
 }
 
-/// The same, and it takes in the subdirectories that are unused volumes. After a failure they are volumes again.
+/// Makes a directory a volume, which takes in the subdirectories that are unused volumes. After a failure those are volumes again.
 fn create(dir: &Path) -> Result<()> {
     let nested = match make(dir) {
         Err(nested @ VolumeError::Rejected(VolumeRejection::Nested(_))) => nested,

@@ -3,7 +3,7 @@
 //! The submitter takes one snapshot in each of their volumes, all with the same name. A [kept submission](crate::kept) keeps
 //! those snapshots, and the job's shepherds mount them.
 //!
-//! 1. A user's jobs share a snapshot only while the mount vouches that it shows their directories as they are
+//! 1. A user's jobs share a snapshot only if the namespace confirms that their directories have not changed since
 //!    (`tests`: `submissions_share_a_snapshot_until_something_changes`).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,12 +43,12 @@ impl Dir {
         }
     }
 
-    /// Its usual path.
+    /// The directory's usual path.
     pub fn live(&self) -> PathBuf {
         self.top.iter().chain(&self.below).collect()
     }
 
-    /// The path of its volume in a snapshot.
+    /// The path of the directory's volume in a snapshot.
     pub fn volume_in(&self, snapshot: &str) -> PathBuf {
         self.top.join(SNAPSHOTS).join(snapshot)
     }
@@ -66,7 +66,7 @@ pub struct Frozen {
     pub dirs: BTreeSet<Dir>,
     /// The directories below them that stay live.
     pub except: BTreeSet<Dir>,
-    /// The real path of each of those that the user has named through a symbolic link or `..`.
+    /// The real path of each frozen or live directory that the user has named through a symbolic link or `..`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub aliases: BTreeMap<PathBuf, PathBuf>,
     /// The name of the snapshots. It is empty until they are taken.

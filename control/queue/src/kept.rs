@@ -27,7 +27,7 @@ use crate::submission::{self, Spec};
 pub struct Kept {
     /// The job.
     pub job: JobId,
-    /// Its owner.
+    /// The job's owner.
     pub uid: u32,
     /// Until when it is kept although the job is over, in seconds since 1970.
     pub until_s: i64,

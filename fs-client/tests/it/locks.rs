@@ -26,10 +26,8 @@ fn is_lock(request: &FsRequest) -> bool {
 }
 
 async fn made(client: &Client, name: &str) -> Arc<File> {
-    let (name, new) = (
-        Name::new(name.as_bytes().to_vec()).unwrap(),
-        NewInode { mode: 0o644, umask: 0, uid: 0, gid: 0, creator: None.into() },
-    );
+    let name = Name::new(name.as_bytes().to_vec()).unwrap();
+    let new = NewInode { mode: 0o644, umask: 0, uid: 0, gid: 0, creator: None.into() };
     client.create(Ino::ROOT, name, new, true, OpenOptions::read_write()).await.unwrap().file
 }
 

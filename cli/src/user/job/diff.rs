@@ -18,7 +18,8 @@ const SCRIPT_CONTEXT: usize = 2;
 
 pub(super) fn run(jobs: [JobId; 2]) -> Result<ExitCode> {
     let [old, new] = jobs.map(|job| kept::describe(job).map_err(failed));
-    let (old, new) = (old?, new?);
+    let old = old?;
+    let new = new?;
     let script = |job: &Submitted| String::from_utf8_lossy(&job.script).into_owned();
     print_section("Options", changed_lines(&old.options, &new.options, 0));
     print_section("Variables", changed_lines(&old.variables, &new.variables, 0));

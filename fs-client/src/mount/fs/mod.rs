@@ -472,7 +472,8 @@ impl Adapter {
                 self.create(ino, name, self.new_file(request, mode, umask), flags, reply);
             }
             O::TmpFile { flags, mode, umask } => {
-                let (new, options) = (self.new_file(request, mode, umask), convert::open_options(flags));
+                let new = self.new_file(request, mode, umask);
+                let options = convert::open_options(flags);
                 self.spawn_created((flags, false), reply, |client| async move {
                     client.create_unnamed(ino, new, options).await
                 });
