@@ -2,7 +2,6 @@
 //!
 //! - [`roles`]: the servers and mounts of a cluster, each in its own process
 //! - [`up`]: all of them on one machine
-//! - `processor`: the check for x86-64-v2, before `main`
 //! - `early_start`: runs a job command before the constructors of the servers' libraries
 //! - `libstdcxx`: the one function that libstdc++ needs and an older glibc lacks
 //!
@@ -13,9 +12,6 @@
 mod early_start;
 #[allow(unsafe_code)]
 mod libstdcxx;
-#[cfg(all(target_arch = "x86_64", target_feature = "sse4.2"))]
-#[allow(unsafe_code)]
-mod processor;
 mod roles;
 mod up;
 

@@ -38,21 +38,15 @@ source_of() { # directory of a dependency's sources, as cargo has them
 # sixth of the time that the crate's build script needs for one at a time. Cargo is told of it by the crate's own
 # variables; without them it compiles RocksDB itself.
 need_rocksdb() {
-  local sources lz4 dir work flags level
+  local sources lz4 dir work flags
   sources=$(source_of librocksdb-sys) lz4=$(source_of lz4-sys)
-  case $(uname -m) in # as .cargo/config.toml has it for Rust
-    x86_64) level=x86-64-v2 ;;
-    aarch64) level=armv8-a+crc+crypto ;;
-    *) level= ;;
-  esac
-  dir=$cache/$(basename "$sources")-${level:-$(uname -m)}
+  dir=$cache/$(basename "$sources")
   export ROCKSDB_LIB_DIR=$dir ROCKSDB_STATIC=1
   [ -e "$dir/librocksdb.a" ] && return
   say "compiling RocksDB (once; a few minutes on two cores)"
   flags=(-std=c++20 -O2 -fPIC -w -include cstdint -DNDEBUG -DLZ4 -DOS_LINUX -DROCKSDB_PLATFORM_POSIX -DROCKSDB_LIB_IO_POSIX
     -DROCKSDB_SCHED_GETCPU_PRESENT -DROCKSDB_AUXV_GETAUXVAL_PRESENT -DROCKSDB_FALLOCATE_PRESENT -DROCKSDB_RANGESYNC_PRESENT
-    -DHAVE_ALIGNED_NEW -DHAVE_UINT128_EXTENSION -I"$sources/rocksdb" -I"$sources/rocksdb/include" -I"$sources" -I"$lz4/liblz4/lib"
-    ${level:+"-march=$level"})
+    -DHAVE_ALIGNED_NEW -DHAVE_UINT128_EXTENSION -I"$sources/rocksdb" -I"$sources/rocksdb/include" -I"$sources" -I"$lz4/liblz4/lib")
   mkdir -p "$dir"
   work=$(mktemp -d "$cache/rocksdb.XXXXXX")
   trap 'rm -rf '"$work"'' EXIT

@@ -1,29 +1,18 @@
 //! The program on old processors, which QEMU emulates.
 #![cfg(target_arch = "x86_64")]
 
-use anyhow::{Context, Result, ensure};
-use brickyard_tests::Run;
-use brickyard_tests::cluster::{Workshop, binary};
+use anyhow::{Context, Result};
+use brickyard_tests::cluster::Workshop;
 use brickyard_tests::machine::Machine;
 use brickyard_tests::netns::World;
 
-/// x86-64-v2 and nothing more: no AES, PCLMULQDQ or AVX.
-const OLDEST: &str = "Nehalem";
+/// QEMU's default model has no SSSE3, SSE4, POPCNT, AES, PCLMULQDQ or AVX.
+const OLDEST: &str = "qemu64";
 
 fn emulator() -> Result<String> {
     let tools =
         std::env::var("BRICKYARD_TOOLS").context("BRICKYARD_TOOLS is not set: run `./dev test --soak`")?;
     Ok(format!("{tools}/qemu-x86_64-static"))
-}
-
-#[test]
-fn a_processor_below_x86_64_v2_gets_a_message() -> Result<()> {
-    for (model, missing) in [("qemu64", "ssse3 sse4_1 sse4_2 popcnt"), ("Nehalem,-popcnt", "popcnt")] {
-        let done = Run::new(emulator()?).args(["-cpu", model]).arg(binary()?).arg("--version").run()?;
-        let said = done.exited_with(&[1])?.error_text();
-        ensure!(said.contains(&format!("x86-64-v2 processor, and this one lacks: {missing}\n")), "{said}");
-    }
-    Ok(())
 }
 
 #[test]
