@@ -89,15 +89,14 @@ fn a_substitute_that_fills_up_is_waited_for() -> Result<()> {
     filler.remove()?;
     drain(&cluster)?.limit(LIMIT).ok()?;
     ensure!(brick(&cluster, 2)?["chains"] == 0, "{}", brick(&cluster, 2)?);
-    cluster.admin(&["brick", "remove", "2"])?.ok()?;
     cluster.bricks[2].stop()?;
+    cluster.admin(&["brick", "remove", "2"])?.ok()?;
     cluster.wait_whole(LIMIT)?;
     verify(&dir)?;
     cluster.check(true)?;
     cluster.allow_log("disk is full");
     cluster.allow_log("reports that it can no longer serve");
     cluster.allow_log("no space");
-    cluster.allow_log("was removed from the cluster");
     cluster.finish()
 }
 
