@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use brickyard_tests::fleet::Fleet;
 use brickyard_tests::{HostCluster, metrics, wait};
 
@@ -21,8 +21,11 @@ fn data_is_warm_before_the_job_starts() -> Result<()> {
     fleet.start_masters(&[0], "")?;
     fleet.start_agents(&[1])?;
     let login = &fleet.nodes[0];
+    // One write, because a brick serves the blocks of small writes from its memory until a checkpoint.
     login.sh(&format!(
-        "for set in next second held; do mkdir $set; head -c {SET_BYTES} /dev/urandom >$set/data; sync $set/data; done"
+        "for set in next second held; do
+             mkdir $set; dd if=/dev/urandom of=$set/data bs={SET_BYTES} count=1 iflag=fullblock conv=fsync status=none
+         done"
     ))?;
     let from_disks = || metrics::of_bricks(&fleet.storage, "disk_read_bytes");
     let before = from_disks()?;
@@ -33,9 +36,12 @@ fn data_is_warm_before_the_job_starts() -> Result<()> {
          submit --warm next --wrap 'md5sum next/data >read; sleep 900'
          submit --warm second --wrap true",
     )?;
-    wait::until_true("both replicas have read the data set", LIMIT, || {
-        Ok(from_disks()? - before >= 2 * SET_BYTES)
-    })?;
+    let mut read = 0;
+    let warmed = wait::until_true("both replicas have read the data set", LIMIT, || {
+        read = from_disks()? - before;
+        Ok(read >= 2 * SET_BYTES)
+    });
+    warmed.with_context(|| format!("the bricks have read {read} bytes from their disks"))?;
     login.sh("brickyard scancel 4; touch go")?;
     login.until("cat read", "next/data")?;
     let read = from_disks()? - before;
