@@ -489,7 +489,10 @@ fn jobs_run_as_their_owner() {
     assert_eq!(c.say_as_nobody(&["qsub", "-terse", "-cwd", "-o", "roots", "-b", "y", "id"]).code, 0);
     c.wait_state(2, "Eqw");
     let roots = c.submit(&["-h"], "true\n");
-    c.wait_state(roots, "hqw");
+    // Only its owner sees a job before the master has accepted it.
+    eventually("he sees the job", || {
+        c.say_as_nobody(&["qstat", "-u", "root"]).out.contains("hqw").then_some(())
+    });
     let said = c.say_as_nobody(&["qdel", &roots.to_string()]);
     assert_eq!(said.code, 1);
     assert!(said.out.contains("nobody - you do not have the necessary privileges"), "{said:?}");
