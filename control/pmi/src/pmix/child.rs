@@ -22,7 +22,7 @@ pub const SHARED_SETTINGS: [(&str, &str); 3] = [
 /// The variables of the server alone.
 pub const OWN_SETTINGS: [(&str, &str); 2] = [
     ("PMIX_MCA_gds", "hash"),
-    // The server hands out no topology, so hwloc need not load its plugins and probe the GPUs.
+    // hwloc finds processors, memory and network devices without its plugins, which would probe the GPUs.
     ("HWLOC_PLUGINS_PATH", "/nonexistent"),
 ];
 
@@ -74,6 +74,8 @@ fn settings(plan: &Plan, directory: &Path) -> Vec<(&'static str, Value)> {
         ("pmix.srvr.tmpdir", directory()),
         ("pmix.sys.tmpdir", directory()),
         ("pmix.tcp.disipv6", Value::Flag(true)),
+        // Otherwise each rank probes the processors and the PCI devices, which is most of its start.
+        ("pmix.srvr.share", Value::Flag(true)),
     ]
 }
 
