@@ -20,6 +20,7 @@ use rustix::process::{Pid, Signal};
 
 use super::process::{self, END_OF_INPUT, Process, Setup, signal};
 use crate::tasks;
+use ha::stream::direct::Offer;
 use ha::stream::{Frame, Received, Receiver, Sender, Start, Stream};
 
 /// The exit status for a command that cannot be executed, as in a shell.
@@ -72,19 +73,26 @@ pub struct Relay {
 }
 
 impl Relay {
-    /// Reads the first frame.
+    /// Reads the first frame, and connects to the client if that offers it.
     pub fn open(stream: Stream, mut sender: Sender) -> Result<Relay> {
         let mut receiver = stream.receiver();
-        match receiver.receive()? {
-            Received::Frame(Frame::Start(start)) if stream.is_peer_alive()? => {
-                sender.send(&Frame::Started)?;
-                Ok(Relay { start, stream, sender, receiver })
-            }
-            _ => {
+        let Received::Frame(Frame::Start(start)) = receiver.receive()? else {
+            stream.remove();
+            return Err(disconnected());
+        };
+        let connect = |offer: &Offer| {
+            offer.take().inspect_err(|error| tracing::debug!(%error, "the frames stay in the files")).ok()
+        };
+        match start.step.as_ref().and_then(|step| connect(step.offer.as_ref()?)) {
+            Some(connection) => receiver.switch(&mut sender, connection),
+            None if stream.is_peer_alive()? => {}
+            None => {
                 stream.remove();
-                Err(disconnected())
+                return Err(disconnected());
             }
         }
+        sender.send(&Frame::Started)?;
+        Ok(Relay { start, stream, sender, receiver })
     }
 
     /// Runs one command, and returns its exit status. The command gets `SIGHUP` if the client goes away first. It

@@ -9,12 +9,13 @@
 //!
 //! A program ignores an unknown field, and fails at an unknown frame. So a field of [`Step`] has to ask for a new frame.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
 
 use files::{Error, Result, shown};
 use serde::{Deserialize, Serialize};
 
+use super::direct::Offer;
 use super::terminal::Size;
 
 /// The largest frame. The first one holds a command and an environment.
@@ -64,6 +65,9 @@ pub struct Step {
     /// The tasks get a display that leads to the client's.
     #[serde(default)]
     pub forwards_x11: bool,
+    /// A connection for the further frames. The server answers in its segment if it does not take it.
+    #[serde(default)]
+    pub offer: Option<Offer>,
 }
 
 /// One copy of a step's command.
@@ -185,8 +189,18 @@ impl Frame {
         Ok([&(rest.len() as u32).to_le_bytes(), &crc32c::crc32c(&rest).to_le_bytes(), &rest[..]].concat())
     }
 
+    /// Adds the whole frames in `bytes` to `frames`, and returns their length.
+    pub(super) fn decode_all(bytes: &[u8], path: &Path, frames: &mut VecDeque<Frame>) -> Result<usize> {
+        let mut taken = 0;
+        while let Some((frame, length)) = Frame::decode(&bytes[taken..], path)? {
+            frames.push_back(frame);
+            taken += length;
+        }
+        Ok(taken)
+    }
+
     /// The first frame in `bytes`, with its length. `None` if it has not arrived whole.
-    pub(super) fn decode(bytes: &[u8], path: &Path) -> Result<Option<(Frame, usize)>> {
+    fn decode(bytes: &[u8], path: &Path) -> Result<Option<(Frame, usize)>> {
         let whole = || {
             let (length, rest) = bytes.split_first_chunk()?;
             let (crc, rest) = rest.split_first_chunk()?;

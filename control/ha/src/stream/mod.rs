@@ -7,6 +7,7 @@
 //! ```
 //!
 //! The caller chooses the directory and the name. Jobs have their streams in the control directory, and a VM in its own.
+//! The frames after the first can take a [`direct`] connection. The locks then still show that the ends live.
 //!
 //! 1. Frames arrive whole and in order. A sender closes its segment after each frame, which makes the frame visible on
 //!    other hosts. It also syncs the segment unless the peer uses the same mount, which makes the mounts report it at once.
@@ -14,23 +15,23 @@
 //! 2. A stream takes bounded space: the receiver removes each segment that it has read, and the sender waits for that.
 //! 3. Each end notices the death of the other. `the_end_of_the_peer_ends_the_stream`
 
+pub mod direct;
 mod frame;
+mod receiver;
 pub mod terminal;
 mod wakeup;
 
-use std::collections::VecDeque;
 use std::fs::File;
-use std::io::{Read, Seek, SeekFrom, Write};
-use std::os::fd::BorrowedFd;
+use std::io::Write;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::time::Instant;
 
 pub use frame::{Frame, Start, Step, Task, Usage};
+pub use receiver::{Received, Receiver};
 
 use files::disk::{self, Disk};
 use files::layout::exists;
-use files::watch::{self, Watch, fallback};
+use files::watch;
 use files::{At, Error, Result, shown};
 
 use crate::presence::{self, Presence};
@@ -109,21 +110,7 @@ impl Stream {
 
     /// Reads the peer's frames from the first one on.
     pub fn receiver(&self) -> Receiver {
-        let watch = Watch::of(&self.paths.dir);
-        let wakeups = wakeup::Listener::bind(&self.paths)
-            .inspect_err(|error| tracing::debug!(%error, "only the watch reports the peer's frames"))
-            .ok();
-        let (paths, frames) = (self.paths.clone(), VecDeque::new());
-        Receiver {
-            paths,
-            watch,
-            wakeups,
-            segment: 0,
-            offset: 0,
-            frames,
-            checked: Some(Instant::now()),
-            is_over: false,
-        }
+        Receiver::new(self.paths.clone())
     }
 
     /// Whether the other end has arrived and still lives.
@@ -148,13 +135,14 @@ impl Stream {
 #[derive(Debug)]
 pub struct Sender {
     paths: Paths,
+    direct: Option<direct::Writer>,
     segment: u64,
     length: u64,
 }
 
 impl Sender {
     fn new(paths: Paths) -> Sender {
-        Sender { paths, segment: 0, length: 0 }
+        Sender { paths, direct: None, segment: 0, length: 0 }
     }
 
     /// Waits while the peer is a whole window behind.
@@ -164,6 +152,10 @@ impl Sender {
 
     /// Sends frames with one write for each segment.
     pub fn send_all(&mut self, frames: &[Frame]) -> Result<()> {
+        if let Some(writer) = &mut self.direct {
+            let encoded = frames.iter().map(Frame::encode).collect::<Result<Vec<_>>>()?;
+            return writer.write(&encoded.concat()).at("write to", &self.paths.dir);
+        }
         let mut frames = frames.iter().peekable();
         while frames.peek().is_some() {
             if self.length >= SEGMENT_BYTES {
@@ -199,84 +191,6 @@ impl Sender {
     }
 }
 
-/// What a wait for a frame has brought.
-#[derive(Debug, PartialEq, Eq)]
-pub enum Received {
-    /// The next frame.
-    Frame(Frame),
-    /// No frame has arrived yet.
-    Nothing,
-    /// The peer has ended, and all its frames are read.
-    End,
-}
-
-/// Reads the frames of the other end.
-#[derive(Debug)]
-pub struct Receiver {
-    paths: Paths,
-    watch: Watch<()>,
-    wakeups: Option<wakeup::Listener>,
-    segment: u64,
-    offset: u64,
-    frames: VecDeque<Frame>,
-    /// When the peer's lock was last tested. `None` if its file has changed since.
-    checked: Option<Instant>,
-    is_over: bool,
-}
-
-impl Receiver {
-    /// Waits a short time for a frame.
-    pub fn receive(&mut self) -> Result<Received> {
-        self.receive_unless(&[])
-    }
-
-    /// The same, but the wait also ends when one of `others` is readable.
-    pub fn receive_unless(&mut self, others: &[BorrowedFd<'_>]) -> Result<Received> {
-        if self.frames.is_empty() {
-            if self.checked.is_none_or(|checked| checked.elapsed() >= fallback()) {
-                self.checked = Some(Instant::now());
-                self.is_over |= match self.paths.is_peer_alive()? {
-                    Some(is_alive) => !is_alive,
-                    // A server that has no entry may be yet to arrive.
-                    None => self.paths.peer == "client" || !exists(&self.paths.dir)?,
-                };
-            }
-            self.read()?;
-        }
-        match self.frames.pop_front() {
-            Some(frame) => Ok(Received::Frame(frame)),
-            None if self.is_over => Ok(Received::End),
-            None => {
-                let wakeups = self.wakeups.as_ref().map(wakeup::Listener::fd);
-                let changes = self.watch.wait(fallback() / 5, &[wakeups.as_slice(), others].concat());
-                self.wakeups.iter().for_each(wakeup::Listener::clear);
-                let peer = self.paths.peer;
-                let has_left =
-                    changes.touches_name(&(), |name| name == peer) && !exists(&self.paths.dir.join(peer))?;
-                self.checked.take_if(|_| has_left);
-                Ok(Received::Nothing)
-            }
-        }
-    }
-
-    fn read(&mut self) -> Result<()> {
-        let (path, mut bytes) = (self.paths.segment(self.paths.peer, self.segment), Vec::new());
-        let Some(mut file) = disk::optional(File::open(&path).at("open", &path))? else { return Ok(()) };
-        file.seek(SeekFrom::Start(self.offset)).at("read", &path)?;
-        file.take(SEGMENT_BYTES + frame::FRAME_MAX).read_to_end(&mut bytes).at("read", &path)?;
-        let mut rest = &bytes[..];
-        while let Some((frame, length)) = Frame::decode(rest, &path)? {
-            self.frames.push_back(frame);
-            (self.offset, rest) = (self.offset + length as u64, &rest[length..]);
-        }
-        if self.offset >= SEGMENT_BYTES {
-            (self.segment, self.offset) = (self.segment + 1, 0);
-            Disk::default().remove(&path)?;
-        }
-        Ok(())
-    }
-}
-
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
@@ -284,7 +198,7 @@ mod tests {
 
     use super::*;
 
-    fn next(receiver: &mut Receiver) -> Received {
+    pub fn next(receiver: &mut Receiver) -> Received {
         std::iter::repeat_with(|| receiver.receive().unwrap())
             .find(|found| *found != Received::Nothing)
             .unwrap()
@@ -310,31 +224,27 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_wakes_the_peer_on_the_same_host() {
-        use rustix::event::{PollFd, PollFlags, Timespec};
-        let is_woken = |receiver: &Receiver| {
-            let socket = PollFd::from_borrowed_fd(receiver.wakeups.as_ref().unwrap().fd(), PollFlags::IN);
-            rustix::event::poll(&mut [socket], Some(&Timespec { tv_sec: 0, tv_nsec: 0 })) == Ok(1)
-        };
+    fn a_connection_carries_the_frames_and_the_end() {
         let streams = tempfile::tempdir().unwrap();
-        let name = disk::unique();
-        let (client, _) = Stream::create(streams.path(), &name, Start::default()).unwrap();
-        let (_server, mut sender) = Stream::accept(streams.path(), &name).unwrap();
-        let mut receiver = client.receiver();
-        assert!(!is_woken(&receiver));
-        // More frames than the socket holds, and a second receiver, which gets no socket.
-        let mut second = client.receiver();
-        for number in 0..1000 {
-            sender.send(&Frame::Exit(number)).unwrap();
+        let (client, mut orders) = Stream::create(streams.path(), "1.x", Start::default()).unwrap();
+        let (server, mut reports) = Stream::accept(streams.path(), "1.x").unwrap();
+        let mut at_client = client.receiver();
+        let mut at_server = server.receiver();
+        assert_eq!(next(&mut at_server), Received::Frame(Frame::Start(Start::default())));
+        let [accepted, made] = direct::tests::pair();
+        at_client.switch(&mut orders, accepted);
+        at_server.switch(&mut reports, made);
+        let chunk = |number: u8| Frame::Input(vec![number; CHUNK_BYTES - usize::from(number)]);
+        let writer = std::thread::spawn(move || orders.send_all(&Vec::from_iter((0..50).map(chunk))));
+        for number in 0..50 {
+            assert!(next(&mut at_server) == Received::Frame(chunk(number)), "frame {number}");
         }
-        assert!(is_woken(&receiver));
-        for number in 0..1000 {
-            assert_eq!(next(&mut receiver), Received::Frame(Frame::Exit(number)));
-            assert_eq!(next(&mut second), Received::Frame(Frame::Exit(number)));
-        }
-        let is_cleared =
-            (0..1000).any(|_| receiver.receive().unwrap() == Received::Nothing && !is_woken(&receiver));
-        assert!(is_cleared);
+        writer.join().unwrap().unwrap();
+        reports.send(&Frame::Exit(3)).unwrap();
+        drop(at_server);
+        assert_eq!(next(&mut at_client), Received::Frame(Frame::Exit(3)));
+        assert_eq!(next(&mut at_client), Received::End);
+        assert!(!client.paths.segment("server", 0).exists());
     }
 
     #[test]

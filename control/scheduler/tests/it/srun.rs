@@ -127,7 +127,7 @@ fn signals_reach_the_tasks_on_every_host() {
     let script = "srun -l bash task first >said 2>/dev/null & await first.{0,1}; kill -USR1 $!; await got.{0,1}; kill $!; wait $!; echo $?
                   sort said
                   srun sh -c 'sleep 373.7 & touch second.$SLURM_PROCID; exec sleep 373.7' & await second.{0,1}
-                  { kill -KILL $!; wait; } 2>/dev/null
+                  disown; kill -KILL $!
                   while pgrep -xf 'sleep 373.7' >/dev/null; do sleep 0.05; done";
     assert_eq!(job(&c, "-N2", script), "0\n0: TERM\n0: USR1\n1: TERM\n1: USR1\n");
     // The tasks have their grace period, and their last words arrive. A requeue is ordered only on the first host.
@@ -213,7 +213,7 @@ fn outside_a_job_it_submits_one() {
         &c,
         "srun -Q -N2 -n4 sh -c 'touch up.$SLURM_PROCID; exec sleep 374.7' 2>/dev/null & await up.{0,1,2,3}
          srun -I true 2>&1 | grep -c 'Unable to allocate resources'; scancel 3; wait $!; echo $?
-         srun -Q sh -c 'touch last; exec sleep 375.7' & await last; { kill -KILL $!; wait; } 2>/dev/null",
+         srun -Q sh -c 'touch last; exec sleep 375.7' & await last; disown; kill -KILL $!",
     );
     assert_eq!(said, "1\n143\n");
     eventually("no job is left", || c.ok("qstat").is_empty().then_some(()));

@@ -88,7 +88,7 @@ fn a_step_has_a_cgroup_of_its_own() {
     );
     let script = r#"
         srun bash daemon ended; pgrep -cxf 'sleep 378.7'
-        srun bash daemon killed never & await killed.{0,1}; { kill -KILL $!; wait; } 2>/dev/null
+        srun bash daemon killed never & await killed.{0,1}; disown; kill -KILL $!
         while pgrep -xf 'sleep 378.7' >/dev/null; do sleep 0.05; done
         for host in node1 node2; do srun -n1 -w $host --mem=20M perl -e '$x = 1 x 5e7; sleep 600'; echo $?; done"#;
     let expected = "0\nsrun: error: node1: StepId=1.2: Out Of Memory\n1\nsrun: error: node2: StepId=1.3: Out Of Memory\n1\n";

@@ -298,6 +298,7 @@ pub(super) fn run(
     let ((event, events), gives_up) = (mpsc::sync_channel(BACKLOG), Arc::new(AtomicBool::new(false)));
     let context = Arc::new(Context {
         job: job.clone(),
+        address: step.address,
         events: event,
         gives_up: gives_up.clone(),
         screen: step.screen,

@@ -1,12 +1,14 @@
 //! The connection to the tasks on one host. Both kinds carry the same frames.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, SyncSender};
 use std::time::Instant;
 
 use files::disk;
-use ha::stream::{Frame, Received, Start, Stream, Usage};
+use ha::stream::direct::Listener;
+use ha::stream::{Frame, Received, Receiver, Sender, Start, Stream, Usage};
 use queue::paths::QueuePaths;
 use queue::streams;
 use steps::tasks::{self, INPUT_WINDOW};
@@ -20,6 +22,7 @@ use crate::grid_engine::qrsh::TASK_WITHIN;
 const UNSENT_MAX: usize = 4;
 /// The most frames that wait between two threads.
 pub(super) const BACKLOG: usize = 32;
+const ENDED: &str = "the job has been ended there";
 
 #[derive(Debug)]
 pub(super) enum Event {
@@ -77,10 +80,18 @@ impl Orders {
 /// What the connections to all hosts of a step share.
 pub(super) struct Context {
     pub job: Job,
+    /// Where the task servers can connect to this process.
+    pub address: Option<IpAddr>,
     pub events: SyncSender<Event>,
     /// Ends the wait for a host's first answer.
     pub gives_up: Arc<AtomicBool>,
     pub screen: Option<Screen>,
+}
+
+/// How the frames of another host travel.
+enum Way {
+    Connection,
+    Files,
 }
 
 /// Receives from one host.
@@ -140,41 +151,68 @@ impl Follower {
         runner.join().map_err(|_| lost())
     }
 
-    fn run_there(&mut self, host: &str, start: Start, orders: Orders) -> Result<(), Failure> {
-        let context = self.context.clone();
-        let Context { job, gives_up, .. } = &*context;
+    fn run_there(&mut self, host: &str, mut start: Start, orders: Orders) -> Result<(), Failure> {
+        let Context { job, address, .. } = &*self.context;
+        let lacks_port =
+            |error: &_| self.tell(Event::Error(format!("can't open a port for {host}: {error}")));
+        let listener = address.and_then(|address| Listener::open(address).inspect_err(lacks_port).ok());
+        start.step.iter_mut().for_each(|step| step.offer = listener.as_ref().map(Listener::offer));
         let name = streams::prefix_for_tasks(job.key, host) + &disk::unique();
         let (stream, mut sender) = Stream::create(&job.layout.streams(), &name, start)?;
-        let (mut receiver, begun, mut has_answered) = (stream.receiver(), Instant::now(), false);
+        let mut receiver = stream.receiver();
+        let answered = self.await_answer(listener, &mut sender, &mut receiver);
+        match answered.and_then(|way| self.follow(orders, sender, receiver).map(|()| way)) {
+            // The task server removes the stream when the connection ends.
+            Ok(Way::Connection) => Ok(()),
+            other => {
+                stream.remove();
+                other.map(drop)
+            }
+        }
+    }
+
+    /// Returns when the task server has connected, or has sent its first frame through the files.
+    fn await_answer(
+        &mut self,
+        mut listener: Option<Listener>,
+        sender: &mut Sender,
+        receiver: &mut Receiver,
+    ) -> Result<Way, Failure> {
+        let begun = Instant::now();
+        loop {
+            if let Some(connection) = listener.as_mut().and_then(Listener::accept) {
+                receiver.switch(sender, connection);
+                return Ok(Way::Connection);
+            }
+            match receiver.receive_unless(&listener.as_ref().map(Listener::fds).unwrap_or_default())? {
+                Received::Frame(frame) => return self.take(frame).map(|()| Way::Files),
+                Received::End => return Err(Failure::new(ENDED)),
+                Received::Nothing if self.context.gives_up.load(Ordering::Relaxed) => {
+                    return Err(Failure::new("the step was ended before it began there"));
+                }
+                Received::Nothing if begun.elapsed() > TASK_WITHIN => {
+                    return Err(Failure::new("it does not answer"));
+                }
+                Received::Nothing => {}
+            }
+        }
+    }
+
+    fn follow(&mut self, orders: Orders, mut sender: Sender, mut receiver: Receiver) -> Result<(), Failure> {
         let sending = std::thread::spawn(move || {
             std::iter::from_fn(|| orders.next_batch()).try_for_each(|batch| sender.send_all(&batch))
         });
-        let mut follow = || {
-            while self.running > 0 {
-                match receiver.receive()? {
-                    Received::Frame(frame) => {
-                        has_answered = true;
-                        self.take(frame)?;
-                    }
-                    Received::End => return Err(Failure::new("the job has been ended there")),
-                    Received::Nothing if sending.is_finished() => {
-                        return Err(Failure::new("its stream is broken"));
-                    }
-                    Received::Nothing if has_answered => {}
-                    Received::Nothing if gives_up.load(Ordering::Relaxed) => {
-                        return Err(Failure::new("the step was ended before it began there"));
-                    }
-                    Received::Nothing if begun.elapsed() > TASK_WITHIN => {
-                        return Err(Failure::new("it does not answer"));
-                    }
-                    Received::Nothing => {}
+        while self.running > 0 {
+            match receiver.receive()? {
+                Received::Frame(frame) => self.take(frame)?,
+                Received::End => return Err(Failure::new(ENDED)),
+                Received::Nothing if sending.is_finished() => {
+                    return Err(Failure::new("its stream is broken"));
                 }
+                Received::Nothing => {}
             }
-            Ok(())
-        };
-        let followed = follow();
-        stream.remove();
-        followed
+        }
+        Ok(())
     }
 }
 

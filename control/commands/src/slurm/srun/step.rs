@@ -1,6 +1,7 @@
 //! What each host is to run for a step: the tasks with their variables and files.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::Path;
 
 use files::host_list;
@@ -61,6 +62,8 @@ pub(super) struct Step {
     pub mpi: Plan,
     /// The display to which the tasks' X connections go.
     pub screen: Option<Screen>,
+    /// That of this host, as the job's hosts reach it.
+    pub address: Option<IpAddr>,
     /// It has a limit of memory of its own.
     pub limits_memory: bool,
 }
@@ -180,10 +183,10 @@ impl Step {
         let (x11_hosts, screen) = x11(args)?.unzip();
         let mut common = named([("SLURM_UMASK", format!("{:04o}", crate::job::submit::umask()))]);
         common.extend(x11_hosts.map(|hosts| (X11.to_owned(), hosts)));
-        match job.launch_address() {
-            Ok(address) => common.extend(named([("SLURM_LAUNCH_NODE_IPADDR", address.to_string())])),
-            Err(failure) => warn(&format!("the tasks get no SLURM_LAUNCH_NODE_IPADDR: {}", failure.text)),
-        }
+        let lacks_address =
+            |failure: &Failure| warn(&format!("the tasks get no SLURM_LAUNCH_NODE_IPADDR: {}", failure.text));
+        let address = job.launch_address().inspect_err(lacks_address).ok();
+        common.extend(address.map(|address| ("SLURM_LAUNCH_NODE_IPADDR".to_owned(), address.to_string())));
         let mut step = Step {
             number,
             parts: Vec::new(),
@@ -196,6 +199,7 @@ impl Step {
                 .unwrap_or(job.variables.get("SLURM_OPEN_MODE").is_some_and(|mode| mode.starts_with('a'))),
             mpi,
             screen,
+            address,
             limits_memory: members.iter().any(|(own, _)| own.shape.need.memory != Memory::Shared),
         };
         for (member, admitted) in members {
@@ -255,6 +259,7 @@ impl Step {
                     "last" => node + 1 == self.mpi.hosts.len(),
                     _ => node == 0,
                 }),
+                offer: None,
             };
             part.variables.extend(named([
                 ("SLURMD_NODENAME", host.clone()),

@@ -8,5 +8,6 @@ pub mod guard;
 pub mod hostile;
 pub mod series;
 pub mod services;
+pub mod steps;
 pub mod waits;
 pub mod warming;
