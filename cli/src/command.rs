@@ -291,7 +291,7 @@ pub fn run(args: Vec<OsString>, launch: fn(Launch, &LogOptions) -> Result<ExitCo
                 &errors::usage_error(&error, &Cli::command(), &args).unwrap_or_default(),
             ));
         }
-        Err(error) => return Ok(errors::report_usage(&error, &Cli::command(), &args)?),
+        Err(error) => return Ok(errors::report_usage(&error, &Cli::command(), &args)),
     };
     let start = |command: Launch, log: &LogOptions| {
         logging::start(log)?;

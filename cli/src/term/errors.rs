@@ -40,15 +40,12 @@ pub fn one_line(error: &anyhow::Error) -> String {
 }
 
 /// Prints the usage error or the requested help, and returns the exit code.
-///
-/// # Errors
-/// The help cannot be printed.
-pub fn report_usage(error: &clap::Error, command: &Command, args: &[OsString]) -> std::io::Result<ExitCode> {
+pub fn report_usage(error: &clap::Error, command: &Command, args: &[OsString]) -> ExitCode {
     match usage_error(error, command, args) {
         Some(line) => eprintln!("brickyard: {line}"),
-        None => error.print()?,
+        None => super::output::exit_on_error(error.print()),
     }
-    Ok(ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(EXIT_USAGE)))
+    ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(EXIT_USAGE))
 }
 
 /// The usage error as one line. `None` for a request for help.

@@ -42,7 +42,7 @@ impl Write for Raw {
     }
 }
 
-fn exit_on_error(written: io::Result<()>) {
+pub(super) fn exit_on_error(written: io::Result<()>) {
     let error = match written {
         Ok(()) => return,
         Err(error) => error,

@@ -112,6 +112,9 @@ fn what_cannot_be_said_is_told() -> Result<()> {
         "brick list",
         "brick settings",
         "namespace list",
+        "status --help",
+        "job of -h",
+        "--version",
     ];
     for words in commands {
         let command = |to: &str| -> Result<Done> {
