@@ -83,7 +83,7 @@ impl Relay {
         let connect = |offer: &Offer| {
             offer.take().inspect_err(|error| tracing::debug!(%error, "the frames stay in the files")).ok()
         };
-        match start.step.as_ref().and_then(|step| connect(step.offer.as_ref()?)) {
+        match start.step.as_ref().and_then(|step| connect(step.offer.as_deref()?)) {
             Some(connection) => receiver.switch(&mut sender, connection),
             None if stream.is_peer_alive()? => {}
             None => {

@@ -67,7 +67,7 @@ pub struct Step {
     pub forwards_x11: bool,
     /// A connection for the further frames. The server answers in its segment if it does not take it.
     #[serde(default)]
-    pub offer: Option<Offer>,
+    pub offer: Option<Box<Offer>>,
 }
 
 /// One copy of a step's command.

@@ -156,7 +156,10 @@ impl Follower {
         let lacks_port =
             |error: &_| self.tell(Event::Error(format!("can't open a port for {host}: {error}")));
         let listener = address.and_then(|address| Listener::open(address).inspect_err(lacks_port).ok());
-        start.step.iter_mut().for_each(|step| step.offer = listener.as_ref().map(Listener::offer));
+        start
+            .step
+            .iter_mut()
+            .for_each(|step| step.offer = listener.as_ref().map(Listener::offer).map(Box::new));
         let name = streams::prefix_for_tasks(job.key, host) + &disk::unique();
         let (stream, mut sender) = Stream::create(&job.layout.streams(), &name, start)?;
         let mut receiver = stream.receiver();
