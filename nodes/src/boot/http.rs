@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::fs::File;
 use std::io::{self, Read};
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
@@ -39,12 +39,14 @@ impl Drop for Server {
     }
 }
 
-pub(super) fn serve(shared: Arc<Shared>) -> Result<Server> {
+pub(super) fn serve(shared: &Arc<Shared>) -> Result<Server> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let address = shared.subnet.server();
     let listener = runtime
         .block_on(TcpListener::bind(address))
         .with_context(|| format!("cannot listen on {address}"))?;
+    // Dropping the storage's connection blocks, so no asynchronous task may be its last owner.
+    let shared = Arc::downgrade(shared);
     runtime.spawn(async move {
         loop {
             match listener.accept().await {
@@ -59,7 +61,7 @@ pub(super) fn serve(shared: Arc<Shared>) -> Result<Server> {
     Ok(Server(Some(runtime)))
 }
 
-async fn connection(shared: Arc<Shared>, stream: TcpStream, peer: SocketAddr) {
+async fn connection(shared: Weak<Shared>, stream: TcpStream, peer: SocketAddr) {
     let service = hyper::service::service_fn(|request| respond(shared.clone(), peer, request));
     let served = http1::Builder::new()
         .timer(TokioTimer::new())
@@ -71,7 +73,7 @@ async fn connection(shared: Arc<Shared>, stream: TcpStream, peer: SocketAddr) {
 }
 
 async fn respond(
-    shared: Arc<Shared>,
+    shared: Weak<Shared>,
     peer: SocketAddr,
     request: Request<Incoming>,
 ) -> Result<Response<Body>, Infallible> {
@@ -79,7 +81,10 @@ async fn respond(
     let path = head.uri.path().to_owned();
     let answer = async {
         let body = Limited::new(body, BODY_MAX).collect().await.map_err(|error| anyhow!(error))?.to_bytes();
-        spawn_blocking(move || answers::answer(&shared, peer, &head, &body)).await?
+        spawn_blocking(move || {
+            answers::answer(&*shared.upgrade().context("the server stops")?, peer, &head, &body)
+        })
+        .await?
     };
     Ok(match answer.await {
         Ok(Answer::Text(text)) => text_response(StatusCode::OK, text),

@@ -130,7 +130,7 @@ pub fn run(
     watch.add(&site.nodes(), (), Interest::Everything);
     let shared = Arc::new(Shared { site, storage, subnet: Subnet::find(config)?, nodes: RwLock::default() });
     let nodes = shared.reload(&mut logged)?;
-    let _http = http::serve(shared.clone())?;
+    let _http = http::serve(&shared)?;
     let mut dnsmasq = Dnsmasq::start(config, shared.subnet, &nodes)?;
     subnets::record(&shared.site, shared.subnet.own)?;
     // Nodes boot without the list of unknown machines, so none of its failures stops the server.
