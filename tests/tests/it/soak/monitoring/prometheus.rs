@@ -32,6 +32,7 @@ fn start_roles() -> Result<(Fleet, Vec<String>)> {
     fleet.nodes[0].agent.add_args(["--metrics", "127.0.0.1:9103"]);
     fleet.start_masters(&[0], "")?;
     fleet.start_agents(&[0])?;
+    fleet.accept_its_size()?;
     targets.extend([9101, 9102, 9103, 7080].map(|port| format!("127.0.0.1:{port}")));
     Ok((fleet, targets))
 }

@@ -49,6 +49,7 @@ fn a_guest_reaches_a_server_through_nat_from_each_host_that_it_runs_on() -> Resu
 
     here.sh("brickyard vm delete a; kill $(cat node*.pid)")?;
     fleet.nodes[..2].iter().try_for_each(Node::until_nothing_is_left)?;
+    fleet.storage.allow_log("the rules for NAT were removed");
     fleet.finish()
 }
 
