@@ -148,12 +148,13 @@ fn is_of_brick(mount_point: &Path) -> bool {
     mount_point.parent() == Some(Path::new("/srv/brickyard")) && !mount_point.ends_with("namespace")
 }
 
-/// The used part in percent, and the mount point. Only writable filesystems on block devices count. A network filesystem
-/// could hang.
+/// The used part in percent, and the mount point. Only writable filesystems on block devices count, and a root that is an
+/// overlay, as in a container. A network filesystem could hang.
 fn fullest_filesystem() -> Option<(f64, String)> {
     let is_local = |mount: &Mount| {
         let is_device = mount.source.starts_with("/dev") && !mount.fs_type.starts_with("fuse");
-        (is_device || mount.fs_type == "zfs") && mount.is_writable
+        let is_overlaid_root = mount.fs_type == "overlay" && mount.path == Path::new("/");
+        (is_device || is_overlaid_root || mount.fs_type == "zfs") && mount.is_writable
     };
     let mounts = mounts::read().ok()?;
     // A path leads to the last filesystem that is mounted on it or above it.
