@@ -156,10 +156,9 @@ impl Follower {
         let lacks_port =
             |error: &_| self.tell(Event::Error(format!("can't open a port for {host}: {error}")));
         let listener = address.and_then(|address| Listener::open(address).inspect_err(lacks_port).ok());
-        start
-            .step
-            .iter_mut()
-            .for_each(|step| step.offer = listener.as_ref().map(Listener::offer).map(Box::new));
+        if let (Some(step), Some(listener)) = (&mut start.step, &listener) {
+            step.offer = Some(Box::new(listener.offer()));
+        }
         let name = streams::prefix_for_tasks(job.key, host) + &disk::unique();
         let (stream, mut sender) = Stream::create(&job.layout.streams(), &name, start)?;
         let mut receiver = stream.receiver();

@@ -62,7 +62,7 @@ pub(super) struct Step {
     pub mpi: Plan,
     /// The display to which the tasks' X connections go.
     pub screen: Option<Screen>,
-    /// That of this host, as the job's hosts reach it.
+    /// The address of this host, as the job's hosts reach it.
     pub address: Option<IpAddr>,
     /// It has a limit of memory of its own.
     pub limits_memory: bool,
